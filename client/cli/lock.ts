@@ -213,7 +213,7 @@ const CHECK_MS = 10_000;
  * Warns of each named daemon that would give the lock to others, since it has another store. The command does
  * not wait for that.
  */
-function warnOfOtherStores({ lock, servers }: HeldRun): void {
+function warnOfOtherStores({ client: own, lock, servers }: HeldRun): void {
   const { addresses } = servers;
   // Other daemons of a directory see neither an NL lock nor the slots after the first.
   if (addresses.length === 1 || lock.mode === "NL" || (lock.slot ?? 0) > 0) return;
@@ -222,7 +222,7 @@ function warnOfOtherStores({ lock, servers }: HeldRun): void {
     const server = { ...servers, addresses: [address], connectTimeoutMs: CHECK_MS };
     withClientOf(server, { reconnect: false }, async (client) => {
       // A lock that is still held was also held when the daemon was asked.
-      if (await isKnownAt(client, lock) || !await lock.verify()) return;
+      if (await isKnownAt(client, lock.name, own.session) || !await lock.verify()) return;
       tell(
         `${shownAddress(address)} does not know of this lock, and would give it to others: ` +
           "name only daemons that share a directory or an etcd cluster",
@@ -232,14 +232,17 @@ function warnOfOtherStores({ lock, servers }: HeldRun): void {
   }
 }
 
-/** Whether a daemon sees the lock. Rejects when it cannot tell. */
-async function isKnownAt(client: Client, { name, token }: Lock): Promise<boolean> {
+/**
+ * Whether a daemon sees the lock of a session. Rejects when it cannot tell. A token would prove nothing: two
+ * stores can give the same one.
+ */
+async function isKnownAt(client: Client, name: string, session: string): Promise<boolean> {
   const isSeen = async () => {
     const { held, heldCount, outside } = await client.who(name);
-    return outside !== null || heldCount > held.length || held.some((party) => party.token === token);
+    return outside !== null || heldCount > held.length || held.some((party) => party.session === session);
   };
-  // A name also looks free when its store is away, or its file cannot be read: then NL is refused. It
-  // conflicts with no lock. Once it is granted, a daemon of a cluster knows of all earlier locks.
+  // A daemon of a cluster may be behind. Once it grants NL, which conflicts with no lock, it knows of all
+  // earlier locks.
   return await isSeen() || await client.request(name, { mode: "NL", wait: 0, reason: "check" }, isSeen);
 }
 

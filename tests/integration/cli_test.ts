@@ -3,6 +3,7 @@ import { deepEqual, doesNotMatch, equal, match, ok } from "node:assert/strict";
 import { userInfo } from "node:os";
 import { allProcesses, familyOf } from "../../client/cli/child.ts";
 import { type Client, connect } from "../../client/mod.ts";
+import { LINE_BYTES, writeLine } from "../../server/store/directory/record.ts";
 import { type Command, commandWords, runCommand, startCommand } from "../support/command.ts";
 import {
   type DaemonProcess,
@@ -15,6 +16,8 @@ import { eventually, within } from "../support/eventually.ts";
 interface Stage {
   readonly a: DaemonProcess;
   readonly b: DaemonProcess;
+  /** Their directory. */
+  readonly path: string;
   /** A client of daemon A. */
   readonly client: Client;
   /** Starts `distrilock lock job …` at a daemon. */
@@ -30,7 +33,7 @@ function scene(name: string, play: (stage: Stage) => Promise<void>): void {
     const client = stack.use(await connect(a!.url));
     const lock = ({ url }: DaemonProcess, ...words: readonly string[]) =>
       stack.use(startCommand(url, ["lock", "job", ...words]));
-    await play({ a: a!, b: b!, client, lock });
+    await play({ a: a!, b: b!, path: directory.path, client, lock });
   });
 }
 
@@ -451,10 +454,14 @@ scene("lock --slots lets several run, and tells each which slot it has", async (
 
 scene(
   "lock tells which daemon shares nothing with that of its lock, and suspects no other one",
-  async ({ a, b }) => {
+  async ({ a, b, path }) => {
     using directory = temporaryDirectory();
     await using stranger = await startDaemonProcess(directory.path);
     await using client = await connect(stranger.url);
+    // Daemons that start in the same second can give the same token. Here they always do.
+    const record = new Uint8Array(LINE_BYTES);
+    writeLine(record, 0, { letter: "T", number: 2 ** 50, mode: "NL", origin: "f" });
+    for (const each of [path, directory.path]) Deno.writeFileSync(`${each}/taken.lck`, record);
     await using _taken = await client.acquire("taken");
     const down = "distrilock://127.0.0.1:1";
     const servers = [a, b, stranger].map(({ url }) => url).concat(down).join();
