@@ -197,13 +197,15 @@ export class LocalClaims implements Claims {
     if (!hasValue(readOrigin(this.#head, 0))) return undefined;
     return this.#values.read(file, mode, () => {
       const kept = this.#marks.strongest(file, this.#head)?.mode ?? "NL";
-      return covers(kept, "PW") || covers(lockedByOthers(this.#calls, file.fd) ?? "NL", "PW");
+      if (covers(kept, "PW")) return true;
+      const locked = lockedByOthers(this.#calls, file.fd);
+      return typeof locked === "string" && covers(locked, "PW");
     });
   }
 
   knownValue(name: string): ValueBlock | undefined {
     const found = this.#files.look(name, (fd) => this.#values.look(fd));
-    return found ? { text: found.text, valid: found.state === "V" } : undefined;
+    return found && typeof found === "object" ? { text: found.text, valid: found.state === "V" } : undefined;
   }
 
   /**
@@ -400,20 +402,13 @@ export class LocalClaims implements Claims {
   }
 
   outsideHolder(name: string): Party | undefined {
-    const party = this.#files.look(name, (fd) => readHolderNote(this.#calls, fd, this.#writer));
-    const { mode, keptUntil } = this.#outside(name);
-    if (mode === null) return undefined;
-    // The kernel is right: a note that contradicts it is of a holder that has released the lock.
-    const isFitting = party &&
-      (isBelow(name) || party.mode === mode || (party.mode !== "EX" && mode !== "EX"));
-    const holder = isFitting ? party : this.#marks.runs.holderOf?.(name);
-    return holder && keptUntil !== undefined ? { ...holder, keptUntil } : holder;
+    return this.outside(name).holder;
   }
 
   break(name: string, token: number, why: string): readonly Party[] | Fault {
     const freed = new Set<string>();
     const isMeant = (each: string) => {
-      const isHeld = withoutSlot(each) === name && this.outsideMode(each) !== null;
+      const isHeld = withoutSlot(each) === name && this.outside(each).mode !== null;
       if (isHeld) freed.add(each);
       return isHeld;
     };
@@ -501,27 +496,31 @@ export class LocalClaims implements Claims {
     this.#notes.wipe(file);
   }
 
-  /**
-   * Returns the strongest mode that other processes hold now, or held when they died, until the end of their
-   * graces; null when there is none.
-   */
-  outsideMode(name: string): Mode | null {
-    return this.#outside(name).mode;
+  /** Returns what other processes hold now, or held when they died, until the end of their graces. */
+  outside(name: string): Outside {
+    const seen = this.#files.look(name, (fd) => this.#outsideIn(fd, name));
+    if (typeof seen !== "number") return seen ?? NOTHING_OUTSIDE;
+    return unknownOutside(name, `its file cannot be read, ${errnoText(-seen)}`);
   }
 
-  /** Returns that mode. `keptUntil`: its holder was at a dead daemon, and may come back until then. */
-  #outside(name: string): { readonly mode: Mode | null; readonly keptUntil?: number } {
-    const outside = this.#files.look(name, (fd) => {
-      const bytes = this.#calls.read(fd, this.#head, 0);
-      const marked = bytes < 0
-        ? null
-        : this.#marks.strongest(this.#files.get(name) ?? { name }, this.#head.fill(0, bytes));
-      const locked = lockedByOthers(this.#calls, fd);
-      return marked && MODES.indexOf(marked.mode) > MODES.indexOf(locked ?? "NL")
-        ? { mode: marked.mode, keptUntil: marked.untilWallMs }
-        : { mode: locked };
-    });
-    return outside ?? { mode: null };
+  /** Does the same with the open file; a negative error number when that fails. */
+  #outsideIn(fd: number, name: string): Outside | number {
+    const bytes = this.#calls.read(fd, this.#head.fill(0), 0);
+    if (bytes < 0) return bytes;
+    const marked = this.#marks.strongest(this.#files.get(name) ?? { name }, this.#head);
+    const locked = lockedByOthers(this.#calls, fd);
+    if (typeof locked === "number") return locked;
+    // Its holder was at a dead daemon, and may come back.
+    const kept = marked && MODES.indexOf(marked.mode) > MODES.indexOf(locked) ? marked : undefined;
+    const mode = kept?.mode ?? locked;
+    if (mode === "NL") return NOTHING_OUTSIDE;
+    const party = readHolderNote(this.#calls, fd, this.#writer);
+    // The kernel is right: a note that contradicts it is of a holder that has released the lock.
+    const isFitting = party &&
+      (isBelow(name) || party.mode === mode || (party.mode !== "EX" && mode !== "EX"));
+    const holder = isFitting ? party : this.#marks.runs.holderOf?.(name);
+    const keptUntil = kept?.untilWallMs;
+    return { mode, holder: holder && keptUntil !== undefined ? { ...holder, keptUntil } : holder };
   }
 
   /** Strengthens the claim on a file, and ensures that the file still has its name. */
@@ -659,10 +658,7 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
   }
 
   look(_names: readonly string[], _now: number, done: (outside: Outsiders) => void): void {
-    done((name) => {
-      const mode = this.outsideMode(name);
-      return mode === null ? NOTHING_OUTSIDE : { mode, holder: this.outsideHolder(name) };
-    });
+    done((name) => this.outside(name));
   }
 
   validForMs(): number {
@@ -726,6 +722,8 @@ export interface Outside {
   readonly mode: Mode | null;
   /** One of the holders, once its daemon has noted it. */
   readonly holder: Party | undefined;
+  /** Why they are not known. */
+  readonly fault?: Fault;
 }
 
 /** Returns the locks of others on a name that was asked about. */
@@ -733,6 +731,12 @@ export type Outsiders = (name: string) => Outside;
 
 /** No other process holds the name. */
 export const NOTHING_OUTSIDE: Outside = { mode: null, holder: undefined };
+
+/** Returns what is known of a name whose file could not be looked at. */
+export function unknownOutside(name: string, why: string): Outside {
+  const message = `Cannot tell who holds ${name}: ${why}`;
+  return { ...NOTHING_OUTSIDE, fault: { code: "STORE_UNAVAILABLE", message } };
+}
 
 /** Whether a lock is held, or why that cannot be found out now. */
 export type Verdict = boolean | Fault;

@@ -374,8 +374,14 @@ export class DirectoryStore extends LockTable implements Store {
     const meetings = meetingPoints(name);
     this.#arbiter.look([name, ...meetings], now, (outsideOf) => {
       const state = nameState(this.resources, name, WHO_PARTIES_MAX, this.#epochMs);
-      const { mode: outside, holder } = outsideOf(name);
-      const outsidePaths = meetings.flatMap((each) => outsideOf(each).holder ?? [])
+      const { mode: outside, holder, fault: ownFault } = outsideOf(name);
+      const atMeetings = meetings.map(outsideOf);
+      const fault = ownFault ?? atMeetings.find(({ fault }) => fault)?.fault;
+      // The name would look free.
+      if (fault && state.heldCount === 0 && outside === null) {
+        return this.#emit({ type: "refused", session, request, ...fault });
+      }
+      const outsidePaths = atMeetings.flatMap(({ holder }) => holder ?? [])
         .filter(({ path }) => path !== undefined && isRelated(path, name));
       const paths = distinct([
         ...pathHolders(this.resources, name, { most: WHO_PARTIES_MAX, epochMs: this.#epochMs }),
@@ -397,7 +403,9 @@ export class DirectoryStore extends LockTable implements Store {
     const names = this.#explain(name, () => NOTHING_OUTSIDE).map((explained) => explained.name);
     this.#arbiter.look(names, now, (outsideOf) => {
       const explained = this.#explain(name, outsideOf);
-      this.#emit({ type: "explained", session, request, names: explained });
+      const fault = explained[0]?.heldCount === 0 ? outsideOf(name).fault : undefined;
+      if (fault) this.#emit({ type: "refused", session, request, ...fault });
+      else this.#emit({ type: "explained", session, request, names: explained });
     });
   }
 

@@ -140,15 +140,16 @@ export class LockFiles {
   }
 
   /**
-   * Calls `look` with the file of a name, without creating or keeping it; returns null when there is none.
+   * Calls `look` with the file of a name, without creating or keeping it. Returns null when there is none,
+   * and a negative error number when it cannot be opened.
    */
-  look<T>(name: string, look: (fd: number) => T): T | null {
+  look<T>(name: string, look: (fd: number) => T): T | null | number {
     const known = this.#files.get(name);
     const { calls } = this.#options;
     // An idle one may have been deleted.
     if (known && calls.links(known.fd) > 0) return look(known.fd);
     const fd = calls.open(this.#path(name), "existing");
-    if (fd < 0) return null;
+    if (fd < 0) return fd === -ERRNO.ENOENT ? null : fd;
     const seen = look(fd);
     calls.close(fd);
     return seen;
@@ -530,13 +531,17 @@ export function claimRange(mode: Exclude<Mode, "NL">, ownByte: number): ByteRang
   return mode === "CW" ? { type: LOCK_WRITE, start: ownByte, length: 1 } : RANGES[mode];
 }
 
-/** Returns the strongest mode that others hold on a file, according to the kernel; null: none. */
-export function lockedByOthers(calls: FileCalls, fd: number): Mode | null {
+/**
+ * Returns the strongest mode that others hold on a file, according to the kernel; NL: none. A negative error
+ * number when the kernel cannot tell.
+ */
+export function lockedByOthers(calls: FileCalls, fd: number): Mode | number {
   const finds = (type: typeof LOCK_READ | typeof LOCK_WRITE, start: number, length: number) => {
     return calls.conflicting(fd, type, start, length);
   };
   const any = finds(LOCK_WRITE, 0, LOCK_TO_END);
-  if (any === LOCK_UNLOCK || any < 0) return null;
+  if (any < 0) return any;
+  if (any === LOCK_UNLOCK) return "NL";
   if (finds(LOCK_READ, GATE, 1) === LOCK_WRITE) return "EX";
   // PW locks the first byte of the field with all others. That a CW claim takes this very byte never happens
   // in practice.

@@ -99,10 +99,8 @@ export class ClaimHost {
           proofs: operation.descriptors.map((fd) => this.#calls.prove(fd, this.#line)),
         };
       case "look": {
-        const mode = this.#claims.outsideMode(operation.name);
-        const readNote = (fd: number) => readHolderNote(this.#calls, fd);
-        const holder = mode === null ? undefined : this.#files.look(operation.name, readNote) ?? undefined;
-        return { type: "outside", mode, holder };
+        const { fault, mode, holder } = this.#claims.outside(operation.name);
+        return fault ? { type: "refused", refusal: fault } : { type: "outside", mode, holder };
       }
       case "sign":
         return this.#sign(operation.text);

@@ -41,6 +41,7 @@ import {
   NOTHING_OUTSIDE,
   type Outside,
   type Outsiders,
+  unknownOutside,
   type Verdict,
 } from "../claims.ts";
 import type { LeftLock } from "../../store.ts";
@@ -414,12 +415,17 @@ export class NfsClaims implements Arbiter {
   }
 
   look(names: readonly string[], now: number, done: (outside: Outsiders) => void): void {
-    const found = new Map(names.map((name) => [name, this.#known.get(name)?.outside]));
-    const finish = this.#ask(now, () => done((name) => found.get(name) ?? NOTHING_OUTSIDE), undefined);
+    const found = new Map<string, Outside>();
+    const outsideOf = (name: string) =>
+      found.get(name) ?? unknownOutside(name, "the file server does not answer");
+    const finish = this.#ask(now, () => done(outsideOf), undefined);
     let open = names.length;
     for (const name of names) {
       const claim = this.#claim(name);
+      // The last known holder stands in for an answer that is late.
+      if (claim.outside.mode !== null) found.set(name, claim.outside);
       this.#send(claim, { op: "look", name }, (answer) => {
+        if (answer.type === "refused") found.set(name, { ...NOTHING_OUTSIDE, fault: answer.refusal });
         if (answer.type === "outside") {
           claim.outside = { mode: answer.mode ?? null, holder: answer.holder };
           found.set(name, claim.outside);

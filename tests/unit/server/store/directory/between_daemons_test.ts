@@ -4,7 +4,7 @@
  * @module
  */
 // What comes of asking the kernel whether a lock is held, when it cannot be asked.
-import { deepEqual, equal, ok } from "node:assert/strict";
+import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { type Mode, MODES } from "../../../../../client/protocol/modes.ts";
 import { ERRNO } from "../../../../../ffi/errno.ts";
 import { LOCK_WRITE } from "../../../../../ffi/file_calls.ts";
@@ -23,6 +23,7 @@ import {
   writeHolderNote,
 } from "../../../../../server/store/directory/notes.ts";
 import { LINE_BYTES, writeLine } from "../../../../../server/store/directory/record.ts";
+import type { SessionId } from "../../../../../server/store/store.ts";
 import { temporaryDirectory } from "../../../../support/daemon.ts";
 import type { CallKind } from "../../../../support/faulty_files.ts";
 import { friends } from "../../../../support/lock_model_parts.ts";
@@ -522,3 +523,24 @@ severalDaemonsSuite({
   options: { over: "nfs" },
   handOverMs: NFS_RETRY_MS_MAX + 1,
 });
+
+for (const over of ["local", "nfs"] as const) {
+  Deno.test(`[P-40] who and explain call no name free whose file cannot be read (${over})`, () => {
+    for (const [kind, errno] of [["open", "EACCES"], ["read", "EIO"], ["conflicting", "ENOLCK"]] as const) {
+      using bench = new StoreBench();
+      const [holder, daemon] = [bench.daemon({ over }), bench.daemon({ over })];
+      holder.grant(1, "EX");
+      daemon.calls.fail({ kind, errno: ERRNO[errno], times: Infinity });
+      daemon.store.who("s" as SessionId, 1, "x", bench.nowMs);
+      daemon.store.explain("s" as SessionId, 2, "x", bench.nowMs);
+      daemon.work();
+      equal(daemon.effects.length, 2);
+      for (const said of daemon.effects) {
+        ok(said.type === "refused" && said.code === "STORE_UNAVAILABLE", `${kind}: ${JSON.stringify(said)}`);
+        match(said.message, new RegExp(`^Cannot tell who holds x: its file cannot be read, .*${errno}`));
+      }
+      daemon.calls.heal();
+      equal(daemon.outside(), "EX");
+    }
+  });
+}

@@ -198,3 +198,18 @@ Deno.test("who and explain answer within a second while the server is away", () 
   ok(said.some((one) => one.type === "refused" && one.code === "STORE_UNAVAILABLE"));
   ok(daemon.holds(1), "that nobody answers is no proof of a loss");
 });
+
+Deno.test("[P-40] who and explain call no name free while the server is away", () => {
+  using bench = new StoreBench();
+  const [holder, daemon] = [bench.daemon(NFS), bench.daemon(NFS)];
+  holder.grant(1, "EX");
+  cut(daemon);
+  daemon.store.who("s" as SessionId, 10, "x", bench.nowMs);
+  daemon.store.explain("s" as SessionId, 11, "x", bench.nowMs);
+  bench.pass(1_000);
+  const refusal = "STORE_UNAVAILABLE Cannot tell who holds x: the file server does not answer";
+  deepEqual(daemon.effects.map((one) => one.type === "refused" && `${one.code} ${one.message}`), [
+    refusal,
+    refusal,
+  ]);
+});
