@@ -37,6 +37,11 @@ export interface Wire {
   readonly peer: string;
   /** The approximate number of bytes that wait to be sent, without those of a write in progress. */
   readonly unsentBytes: number;
+  /**
+   * Counts the connection for an account, or returns why that may have no more. Absent where connections take
+   * nothing from others.
+   */
+  countFor?(account: string): Fault | undefined;
   /** Sends one frame. Does nothing once the connection is closing. */
   send(frame: string): void;
   /** Does work in the peer's share of the time, when it has read enough. Resolves when that is done. */

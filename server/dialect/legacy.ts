@@ -155,6 +155,11 @@ export class LegacyConversation implements Conversation, SessionListener {
     if (!isAccess(access)) {
       return this.#wire.closeLater(JSON.stringify({ ...request, ...broken(access) }), CLOSE.policy);
     }
+    const excess = this.#session ? undefined : this.#wire.countFor?.(access.account);
+    if (excess) {
+      this.#say(request, broken(excess));
+      return this.#wire.close(CLOSE.policy);
+    }
     this.#access = access;
     if (fault !== undefined) return this.#say(request, outcome(RESULT.badRequest, fault, false));
     this.#session ??= this.#sessions.open(this, profileAt(this.#wire, CLIENT), { access, transport });

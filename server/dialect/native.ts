@@ -158,6 +158,11 @@ export class NativeConversation implements Conversation, SessionListener {
     if (!isAccess(access)) {
       return this.#wire.closeLater(encodeMessage({ id, ok: false, error: access }), CLOSE.policy);
     }
+    const excess = this.#wire.countFor?.(access.account);
+    if (excess) {
+      this.#refuse(id, excess.code, excess.message);
+      return this.#wire.close(CLOSE.policy);
+    }
     if (resume) return this.#resume(id, resume, access);
     const refusal = sessions.refusal(sessions.graceFor(grace), access.account);
     if (refusal) {

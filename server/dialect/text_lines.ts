@@ -111,6 +111,8 @@ export class TextConversation implements Conversation, SessionListener {
     if (command.verb === "AUTH") return this.#authenticate(command);
     const access = this.#access ?? this.#sessions.gate.identify(undefined, this.#wire.peer);
     if (!isAccess(access)) return this.#turnAway(command.nonce, access);
+    const excess = this.#wire.countFor?.(access.account);
+    if (excess) return this.#endWith(command.nonce, excess, CLOSE.policy);
     this.#session = this.#sessions.open(this, profileAt(this.#wire, CLIENT), {
       access,
       transport: this.#wire.transport,

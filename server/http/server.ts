@@ -185,7 +185,7 @@ export class HttpServer {
     const closed = new Promise<void>((resolve) => {
       outgoing.on("close", () => {
         clearTimeout(unread);
-        connections.setBusy(connection, false);
+        connections.setIdle(connection);
         if (request instanceof HttpRequest) request.end({ isSent: outgoing.writableFinished });
         if (connection.request === incoming) connection.goOn();
         resolve();
@@ -197,7 +197,7 @@ export class HttpServer {
       send(answer, outgoing, request instanceof HttpRequest ? pages.corsHeaders(request.headers) : {});
       if (typeof answer.body !== "function" && !outgoing.destroyed) {
         // A peer that does not read its answer can be closed to make room, and is closed in the end.
-        connections.setBusy(connection, false);
+        connections.setIdle(connection);
         unread = setTimeout(() => connection.cut(), requestTimeoutMs);
       }
     } catch (error) {
@@ -245,7 +245,7 @@ export class HttpServer {
     if (refusal && method !== "UNLOCK" && !VITAL_PATHS.test(path)) return problemAnswer(refusal);
     const answered = answer(request);
     // Strangers, who may read pages, must not keep others out, nor must clients above their limits.
-    if (request.caller && !refusal) connections.setBusy(connection, true);
+    if (request.caller && !refusal) connections.setBusy(connection, request.caller.account);
     return answered;
   }
 

@@ -13,6 +13,7 @@ import { SILENT_BEATS_MAX } from "../../client/protocol/limits.ts";
 import type { TurnClock } from "../base/clock.ts";
 import { Deadlines, type Timed, type Timers } from "../base/deadlines.ts";
 import type { Log } from "../base/log.ts";
+import { Shares } from "../base/shares.ts";
 import { CLOSE, type Conversation } from "../dialect/conversation.ts";
 
 /**
@@ -116,6 +117,9 @@ export class Connections {
   readonly #heartbeats: Heartbeats;
   /** The number of connections of each address. */
   readonly #countOf = new Map<string, number>();
+  /** The number of connections of each subject, and the subject of each of them. */
+  readonly #shares: Shares;
+  readonly #subjectOf = new Map<HttpConnection, string>();
   /** When each of these events may be logged again. */
   readonly #tellDueMs = new Map<string, number>();
   #unsent: Connection[] = [];
@@ -125,6 +129,7 @@ export class Connections {
     this.#options = options;
     this.limits = options.limits;
     this.log = options.log;
+    this.#shares = new Shares("connectionsMax", options.limits.connectionsMax);
     this.scheduler = new Scheduler(options.clock);
     this.#awaited = new Deadlines(options.timers, (connection, now) => this.#timeOut(connection, now));
     this.#heartbeats = new Heartbeats(options.timers);
@@ -187,15 +192,44 @@ export class Connections {
     this.#count(connection.peer, 1);
   }
 
-  /** Records whether a request of an HTTP connection is being carried out. */
-  setBusy(connection: HttpConnection, isBusy: boolean): void {
-    if (isBusy) this.#silent.delete(connection);
+  /**
+   * Counts a connection for the account of its client, or returns that this has its share [P-61]. One access
+   * key may be on many hosts.
+   */
+  countFor(connection: HttpConnection, account: string): Fault<"LIMIT"> | undefined {
+    this.#uncount(connection);
+    // Without an access key, the limit for an address applies.
+    if (account === connection.peer) return undefined;
+    const refusal = this.#shares.refusal(account);
+    if (refusal) {
+      this.counts.refused++;
+      return { code: "LIMIT", message: `Cannot take the connection: ${refusal}` };
+    }
+    this.#shares.add(account, 1);
+    this.#subjectOf.set(connection, account);
+    return undefined;
+  }
+
+  /**
+   * Records that a request of an account is being carried out on an HTTP connection. Above the account's
+   * share the connection stays silent, so it makes room for others.
+   */
+  setBusy(connection: HttpConnection, account: string): void {
+    if (!this.#http.has(connection) || this.#shares.refusal(account)) return;
+    this.countFor(connection, account);
+    this.#silent.delete(connection);
+  }
+
+  /** Records that the request is answered. */
+  setIdle(connection: HttpConnection): void {
+    this.#uncount(connection);
     // One that was silent before keeps its place in line: strangers who ask for pages get no younger.
-    else if (this.#http.has(connection)) this.#silent.add(connection);
+    if (this.#http.has(connection)) this.#silent.add(connection);
   }
 
   /** Removes an HTTP connection that was closed, or became a WebSocket. */
   leaveHttp(connection: HttpConnection): void {
+    this.#uncount(connection);
     this.#silent.delete(connection);
     if (this.#http.delete(connection)) this.#count(connection.peer, -1);
   }
@@ -256,6 +290,7 @@ export class Connections {
   /** Records the end of a conversation; its connection is open until {@link gone}. */
   leave(connection: Connection): void {
     if (!this.#open.delete(connection)) return;
+    this.#uncount(connection);
     this.#leaving.add(connection);
     this.#silent.add(connection);
     this.#awaited.remove(connection);
@@ -389,6 +424,13 @@ export class Connections {
     const count = (this.#countOf.get(peer) ?? 0) + change;
     if (count > 0) this.#countOf.set(peer, count);
     else this.#countOf.delete(peer);
+  }
+
+  #uncount(connection: HttpConnection): void {
+    const subject = this.#subjectOf.get(connection);
+    if (subject === undefined) return;
+    this.#subjectOf.delete(connection);
+    this.#shares.add(subject, -1);
   }
 
   #flush(): void {

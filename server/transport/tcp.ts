@@ -15,6 +15,7 @@
  *
  * @module
  */
+import type { Fault } from "../../client/protocol/codes.ts";
 import { LineFrames } from "../../client/protocol/frames.ts";
 import { CLOSE, type Conversation, type Dialects, type Wire } from "../dialect/conversation.ts";
 import { GobAnswers, GobRequests, isGob } from "../dialect/legacy.ts";
@@ -115,6 +116,10 @@ class TcpConnection extends Connection implements Wire {
 
   get unsentBytes(): number {
     return this.#written.length;
+  }
+
+  countFor(account: string): Fault | undefined {
+    return this.#connections.countFor(this, account);
   }
 
   send(frame: string): void {

@@ -121,6 +121,10 @@ class WebSocketConnection extends Connection implements Wire {
     return this.#socket.writableLength + this.#writtenLength;
   }
 
+  countFor(account: string): Fault | undefined {
+    return this.#connections.countFor(this, account);
+  }
+
   send(frame: string): void {
     if (this.#closing !== undefined) return;
     if (this.#written.length === 0) this.#connections.hasToSend(this);

@@ -2,12 +2,13 @@
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { Socket } from "node:net";
 import { Port } from "../../server/transport/port.ts";
+import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
 import { type Place, startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { openSockets, socketsBackTo } from "../support/descriptors.ts";
 import { eventually, within } from "../support/eventually.ts";
 import { readToEnd } from "../support/hostile_input.ts";
 import { rawHttp, UPGRADE } from "../support/raw_http.ts";
-import { connectRaw } from "../support/raw_peer.ts";
+import { connectRaw, type Transport, TRANSPORTS } from "../support/raw_peer.ts";
 import { OPCODE, RawWebSocket, webSocketBytes } from "../support/raw_web_socket.ts";
 
 /** An HTTP client with a lock, on connections that are new each time. */
@@ -198,6 +199,60 @@ Deno.test("[P-61] a connection above connectionsPerAddressMax is told so, and cl
       return (await probe.ask({ id: 1, op: "hello", version: 1 }))?.ok;
     });
   }
+});
+
+Deno.test("[P-61] one subject has a share of the connections, on every interface", async () => {
+  using directory = temporaryDirectory();
+  const keys = `${directory.path}/keys`;
+  writeAccessKeys(keys, { eve: "read,acquire:*", "eve+2": "read,acquire:*", ana: "read,acquire:*" });
+  await using daemon = await startDaemon(directory.path, ["--connections-max", "8", "--access-keys", keys]);
+  await using stack = new AsyncDisposableStack();
+  const hello = async (subject: string, transport: Transport) => {
+    const peer = stack.use(await connectRaw(daemon, transport, { hello: false }));
+    const { error } = await peer.ask({ id: 1, op: "hello", version: 1, accessKey: testAccessKey(subject) });
+    return { peer, refusal: error && `${error.code} ${error.message}` };
+  };
+  const { peer: first } = await hello("eve", "tcp");
+  await first.ask({ id: 2, op: "acquire", name: "a" });
+  for (let count = 1; count < 7; count++) equal((await hello("eve", "websocket")).refusal, undefined);
+
+  const excess = "Cannot take the connection: eve has 7 of 8, which is its share of connectionsMax";
+  for (const transport of TRANSPORTS) {
+    const { peer, refusal } = await hello("eve+2", transport);
+    deepEqual([refusal, await peer.hear()], [`LIMIT ${excess}`, undefined]);
+  }
+  using text = await Deno.connect({ port: daemon.tcpPort });
+  await text.write(new TextEncoder().encode(`AUTH ${testAccessKey("eve")} 1\nTRY b 1000 2\n`));
+  match(await readToEnd(text), new RegExp(`^ERR 2 .*${excess}$`, "m"));
+  const old = new WebSocket(`ws://127.0.0.1:${daemon.httpPort}/distrilock`, [
+    "distrilock",
+    `bearer.${testAccessKey("eve")}`,
+  ]);
+  const heard: string[] = [];
+  old.onopen = () => old.send('{"VersionMajor":0,"VersionMinor":1,"Command":2,"LockName":"b"}');
+  old.onmessage = ({ data }) => heard.push(data);
+  await within("the end of the WebSocket", new Promise((resolve) => old.onclose = resolve));
+  match(heard.join(), new RegExp(excess));
+
+  // A wait over HTTP is taken, but makes room for others.
+  using waits = await Deno.connect({ port: daemon.httpPort });
+  const body = JSON.stringify({ name: "a", wait: 600_000 });
+  const head = [
+    "POST /v1/locks HTTP/1.1",
+    "Host: localhost",
+    `Authorization: Bearer ${testAccessKey("eve")}`,
+  ];
+  const type = ["Content-Type: application/json", `Content-Length: ${body.length}`];
+  await waits.write(new TextEncoder().encode([...head, ...type, "", body].join("\r\n")));
+  await eventually(
+    "it waits",
+    async () => (await first.ask({ id: 3, op: "who", name: "a" })).waitingCount > 0,
+  );
+  const ana = await hello("ana", "tcp");
+  equal(ana.refusal, undefined);
+
+  for (const peer of [first, ana.peer]) await peer.ask({ id: 4, op: "bye" });
+  await eventually("room for eve", async () => (await hello("eve", "tcp")).refusal === undefined);
 });
 
 Deno.test("[H-20] a client that pipelines without end behind a request that waits is cut", async () => {

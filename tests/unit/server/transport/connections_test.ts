@@ -134,7 +134,7 @@ Deno.test("[P-88] Connections cuts the oldest stranger first, also if it has jus
   }));
   const last = strangers.pop()!;
   for (const stranger of strangers) connections.enterHttp(stranger);
-  connections.setBusy(strangers[0]!, false);
+  connections.setIdle(strangers[0]!);
   connections.enterHttp(last);
   deepEqual(cut, [0]);
 });
