@@ -157,6 +157,15 @@ export const STORE_SCENARIOS: Readonly<Record<string, string>> = {
     d 1 EX x owner o ->              # is in no circle
     c off 1    -> =c1, +b2
     b off 1    -> =b1, +a2`,
+  "[P-33] [I-9] refuses a conversion that need not wait, but closes a circle": `
+    a 1 NL x owner o -> +a1
+    b 1 EX y owner o -> +b1
+    c 1 PR x   -> +c1
+    b 2 EX x owner o ->
+    a 2 EX y owner o ->
+    a conv 1 PR as 7 -> -a7 DEADLOCK
+    a cancel 2 -> -a2 CANCELLED, was waiting
+    a conv 1 PR as 8 -> ~a8 PR`,
   "[P-33] refuses a wait for the own owner": `
     a 1 EX owner o -> +a1
     a 2 EX owner o -> -a2 DEADLOCK

@@ -36,6 +36,8 @@ interface Watcher {
   readonly key: string;
   readonly end: string;
   readonly listener: ChangeListener;
+  /** The revisions that are on their way to it. */
+  readonly untold: (readonly Change[])[];
 }
 
 /** The cluster itself. */
@@ -53,6 +55,8 @@ export class FakeEtcd {
   notFound = 0;
   /** How long what happened is on its way to those who watch, in milliseconds. */
   lagMs = 0;
+  /** Whether watches hear only what a test has them {@link tell}: answers are then ahead of them. */
+  isHeldBack = false;
   /** The watch that is told of nothing until it is {@link cut}, by its number. */
   deaf: number | undefined;
   /** How many transactions were carried out. */
@@ -121,6 +125,13 @@ export class FakeEtcd {
         // Nobody waits for the answer.
         if (!(error instanceof EtcdFault)) throw error;
       }
+    }
+  }
+
+  /** Tells watches of revisions that were held back, one at a time: each watch of `count()` of them. */
+  tell(count = () => Infinity): void {
+    for (const { untold, listener } of this.#watchers) {
+      for (const changes of untold.splice(0, count())) listener.changed(changes);
     }
   }
 
@@ -217,9 +228,10 @@ export class FakeEtcd {
     this.#history.push(...changes);
     for (const [index, watcher] of [...this.#watchers].entries()) {
       if (index === this.deaf) continue;
-      const seen = changes.filter((change) => isIn(watcher, change));
+      watcher.untold.push(changes.filter((change) => isIn(watcher, change)));
       const tell = () => {
-        if (this.#watchers.has(watcher)) watcher.listener.changed(seen);
+        const seen = this.#watchers.has(watcher) && !this.isHeldBack ? watcher.untold.shift() : undefined;
+        if (seen) watcher.listener.changed(seen);
       };
       if (this.lagMs > 0) setTimeout(tell, this.lagMs);
       else setImmediate(tell);
@@ -230,7 +242,7 @@ export class FakeEtcd {
     { key, end, from }: { readonly key: string; readonly end: string; readonly from?: number },
     listener: ChangeListener,
   ): Disposable {
-    const watcher = { key, end, listener };
+    const watcher = { key, end, listener, untold: [] };
     setImmediate(() => {
       if (this.isDown) return listener.ended(fault("down", { ambiguous: true }));
       if (from !== undefined && from <= this.#compacted) {

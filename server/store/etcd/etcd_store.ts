@@ -111,6 +111,7 @@ import {
   heldLock,
   type LocalConversion,
   LocalRequest,
+  mayCloseCircle,
   notHeld,
   queuedConverts,
   refused,
@@ -363,17 +364,16 @@ export class EtcdStore implements Store {
       if (isUnsure) return session.epoch;
       if (!outcome || request.state === "ended") return undefined;
       const { succeeded, answers, revision } = outcome;
-      const [, hold, wait, queued] = succeeded ? [] : answers;
+      const [, hold, wait, ...rest] = succeeded ? [] : answers;
+      const queued = rest.find(({ branch }) => branch);
       const held = succeeded ? answers.at(-1)?.entries[0] : hold?.entries[0];
       if (succeeded || held) {
-        // The values are in front of the last answer, in the order of the names.
-        const values = succeeded ? answers.slice(-1 - taken.length, -1) : [];
+        // In the order of the names. The mirror may not have heard of them yet.
+        const values = succeeded ? answers.slice(-1 - taken.length, -1) : rest;
         request.places = request.places.filter(({ name }) => taken.includes(name));
         request.places.forEach((place, index) => {
           place.created = place.token = held?.created ?? revision;
-          // Where etcd has none, the mirror may not have heard yet that it was removed.
-          const text = values[index] && (values[index].entries[0]?.value ?? "");
-          place.value = this.#mirror.valueFor(place.name, request, text);
+          place.value = this.#mirror.valueFor(place.name, request, values[index]?.entries[0]?.value ?? "");
         });
         return void this.#holds(request, revision);
       }
@@ -482,13 +482,14 @@ export class EtcdStore implements Store {
           return this.#transactions.withdraw(guard, request, waitCreated);
         });
         if (!outcome) return;
-        const isHeld = !outcome.succeeded &&
-          outcome.answers.slice(1).some(({ entries }) => entries.length > 0);
-        if (isHeld && grants && !request.isAnswered) {
+        const [held] = outcome.succeeded ? [] : outcome.answers.slice(1).flatMap(({ entries }) => entries);
+        // The mirror has the tokens and values.
+        if (held && grants && await this.reached(held.created, TRY_ANSWER_MS) && !request.isAnswered) {
           request.isLeaving = false;
-          return this.#grantIfHeld(request);
+          this.#grantIfHeld(request);
+          if (request.state !== "waiting") return;
         }
-        if (isHeld || waitCreated === 0) this.#deleteKeys(request);
+        if (held || waitCreated === 0) this.#deleteKeys(request);
       } catch (error) {
         if (!(error instanceof EtcdFault)) throw error;
         this.#deleteKeys(request);
@@ -830,6 +831,7 @@ export class EtcdStore implements Store {
         key,
         mode,
         isWeaker,
+        mayPass: !mayCloseCircle(lock, { isTry }),
         value: this.#valueOf(lock, isWeaker ? place.token : undefined),
         // A holder that may no longer write closes its value.
         block: openValue !== undefined && !covers(mode, "PW") ? { text: openValue, valid: true } : undefined,
@@ -864,11 +866,13 @@ export class EtcdStore implements Store {
   }
 
   /** Answers a waiting conversion, if the lock has its new mode in the mirror. */
-  #finishIfConverted({ conversion, key, state }: LocalRequest): void {
+  #finishIfConverted({ conversion, key, state, place: own }: LocalRequest): void {
     const place = this.#mirror.requests.get(key)?.place;
     if (!conversion?.isWaiting || conversion.reply.isGiven) return;
     if (state !== "held" || place?.mode !== conversion.mode) return;
-    this.#finishConversion(conversion, this.#mirror.known("h", place)?.created ?? place.token);
+    const created = this.#mirror.known("h", place)?.created ?? place.token;
+    // Otherwise the mirror is behind, and shows a mode that the lock had before its present one.
+    if (created > own.created) this.#finishConversion(conversion, created);
   }
 
   #finishConversion(conversion: LocalConversion, created: number, { isWeaker = false } = {}): void {
@@ -1587,11 +1591,31 @@ export class EtcdStore implements Store {
   #handle({ events, touched, hasGap = false }: News): void {
     if (hasGap) this.#onMissed?.();
     for (const event of events) this.#handleEvent(event);
+    if (hasGap) this.#compareWithMirror();
     for (const name of touched) this.#promoteAt(name);
     for (const awaited of this.#awaitedRevisions) {
       if (awaited.revision <= this.#mirror.revision) awaited.resolve();
     }
     this.#options.wake();
+  }
+
+  /**
+   * Finds what a list of all keys shows no change for: requests that began and ended since the last event,
+   * and locks that were converted back to their mode.
+   */
+  #compareWithMirror(): void {
+    for (const { requests } of this.#sessions.all.values()) {
+      for (const request of [...requests.values()]) {
+        const { state, isLeaving, waitCreated, place, key } = request;
+        if (state === "asking" || state === "ended" || isLeaving) continue;
+        if (this.#mirror.revision < Math.max(waitCreated, place.created)) continue;
+        if (this.#mirror.requests.has(key)) this.#finishIfConverted(request);
+        else {
+          this.#vanished(request);
+          this.#deleteKeys(request);
+        }
+      }
+    }
   }
 
   #handleEvent(event: ClusterEvent): void {
@@ -1733,8 +1757,11 @@ export class EtcdStore implements Store {
     if (!request) return;
     this.#answers.deadlocked(waiter, cycle);
     const refusal = this.#said as Refused;
-    if (!(waiter instanceof Conversion)) void this.#withdraw(request, refusal, { grants: true });
-    else if (request.conversion) void this.#withdrawConversion(request.conversion, refusal);
+    // The mirror may be behind: the wait has ended then, and another one of the lock may have begun.
+    const { state, conversion } = request;
+    if (waiter instanceof Conversion) {
+      if (conversion?.request === waiter.id) void this.#withdrawConversion(conversion, refusal);
+    } else if (state !== "held") void this.#withdraw(request, refusal, { grants: true });
   }
 
   /** Tells holders at this daemon that asked for it that others wait for their locks. */

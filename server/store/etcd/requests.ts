@@ -252,6 +252,19 @@ export function findConversion(session: EtcdSession, request: number): LocalConv
   return undefined;
 }
 
+/**
+ * Whether a conversion that passes waiting requests might close a circle with another wait of its owner. It
+ * then has to wait in etcd first, since daemons search for circles when a wait begins. A try cannot wait, so
+ * it is held back only by waits that the owner has now.
+ */
+export function mayCloseCircle(lock: LocalRequest, { isTry }: { readonly isTry: boolean }): boolean {
+  const { session, wanted: { owner } } = lock;
+  if (owner === undefined) return false;
+  return !isTry || session.requests.values().some((other) => {
+    return other !== lock && other.wanted.owner === owner && (other.state !== "held" || other.conversion);
+  });
+}
+
 /** Returns the converts of a session that have not begun: earlier commands for their locks come first. */
 export function queuedConverts({ unanswered }: EtcdSession): Reply[] {
   return [...unanswered].filter((command) => "what" in command && command.isConvert) as Reply[];

@@ -68,8 +68,9 @@ export class Transactions {
   /**
    * Creates the lock on the names `taken` if nothing conflicting is held or waits there; else a wait for all
    * names, unless it is a try, or others use a name with another number of slots. A repeated one
-   * (`isRepeated`) finds the lock or wait of an earlier copy, and turns a wait that nothing blocks into the
-   * lock. One with too many names for both is only a try: `onlyWaits` then creates the wait.
+   * (`isRepeated`) finds the wait of an earlier copy, or its lock with the values, and turns a wait that
+   * nothing blocks into the lock. One with too many names for both is only a try: `onlyWaits` then creates
+   * the wait.
    */
   acquire(guard: Guard, request: RequestKeys, options: {
     readonly taken: readonly string[];
@@ -104,14 +105,20 @@ export class Transactions {
       ),
       ...(slots === undefined && mode !== "NL" ? [] : sameSlots),
     ];
+    const values = names.map((name) => get(this.#layout.value(name)));
     const then = [
       ...(isRepeated ? waits.map(remove) : []),
       ...putRequest(holds, granted, lease),
       ...slotsKeys,
-      ...names.map((name) => get(this.#layout.value(name))),
+      ...values,
       get(hold),
     ];
-    const otherwise = [get(this.#layout.session(session)), get(hold), get(wait)];
+    const otherwise = [
+      get(this.#layout.session(session)),
+      get(hold),
+      get(wait),
+      ...(isRepeated ? values : []),
+    ];
     if (isTry) return { when, then, otherwise };
     const queueing = [...otherwise, { do: "try", txn: queue } as const];
     // The condition is never true.
@@ -180,7 +187,7 @@ export class Transactions {
    * Converts a lock to another mode; or queues the conversion with the value `waiting`, if there is one.
    * Fails with the lock in its old mode, or in the new one that an earlier copy gave it.
    */
-  convert(guard: Guard, lock: RequestKeys, { key, mode, value, isWeaker, block, waiting }: {
+  convert(guard: Guard, lock: RequestKeys, { key, mode, value, isWeaker, mayPass, block, waiting }: {
     /** The key of its wait. */
     readonly key: string;
     readonly mode: Mode;
@@ -188,6 +195,8 @@ export class Transactions {
     readonly value: RequestValue;
     /** Whether the new mode conflicts with no more modes than the old one. */
     readonly isWeaker: boolean;
+    /** Whether it is done at once even if requests wait in modes that conflict with the new one. */
+    readonly mayPass: boolean;
     readonly block: BlockValue | undefined;
     readonly waiting: ConversionValue | undefined;
   }): Transaction {
@@ -195,9 +204,8 @@ export class Transactions {
     const hold = this.#layout.request("h", name, lock.mode, lock.key);
     const next = this.#layout.request("h", name, mode, lock.key);
     const own = [this.#guard(guard), since(hold, created)];
-    const free = isWeaker
-      ? []
-      : [...this.#layout.free("h", name, mode, [hold]), ...this.#layout.free("c", name, mode)];
+    const sections = isWeaker ? [] : mayPass ? ["h", "c"] as const : ["h", "c", "w"] as const;
+    const free = sections.flatMap((section) => this.#layout.free(section, name, mode, [hold]));
     const queue = waiting && {
       when: own,
       then: [put(key, JSON.stringify(waiting), guard.lease)],
