@@ -1,8 +1,8 @@
 /**
  * Random histories of sessions that move between daemons on an etcd in memory, with locks that end by
  * themselves while they are converted, renewed or moved, sessions that their daemon lets go, transactions
- * that are lost or late, and an etcd that is silent for a while. One seed is one history, as far as the event
- * loop repeats itself.
+ * that are lost or late, watches that fall behind or miss a compacted part, and an etcd that is silent for a
+ * while. One seed is one history, as far as the event loop repeats itself.
  *
  * @module
  */
@@ -14,7 +14,7 @@ import { oneOf, type Random, randomFrom } from "./random.ts";
 import { adopt, turnsPass } from "./stage_steps.ts";
 import { FakeEtcdStage } from "./store_stage.ts";
 
-const MODES = ["EX", "PR", "PW", "CR", "CW"] as const;
+const MODES = ["EX", "EX", "NL", "NL", "PR", "PW", "CR", "CW"] as const;
 const FATES: readonly [Fate, ...Fate[]] = ["answer-lost", "request-lost", "late"];
 /** The modes by their digits in keys. */
 const ORDER = ["NL", "CR", "CW", "PW", "EX", "PR"];
@@ -76,12 +76,19 @@ export async function playHistory(seed: number, steps = 150): Promise<string[]> 
     if (player.isGone || random(20) === 0) moves.push(move(stage, player, random));
     else if (!player.isMoving) act(player, random, stage.nowMs);
     if (random(6) === 0) etcd.deliver();
+    if (random(25) === 0) etcd.isHeldBack = !etcd.isHeldBack;
+    if (!etcd.isHeldBack || random(8) === 0) etcd.tell(() => etcd.isHeldBack ? random(4) : Infinity);
+    if (random(100) === 0) {
+      etcd.cut();
+      etcd.compact();
+    }
     await turnsPass(random(4));
     if (random(etcd.isDown ? 10 : 40) === 0) etcd.isDown = !etcd.isDown;
     stage.nowMs += random(etcd.isDown ? 2_000 : 40);
     stage.tick();
   }
-  etcd.isDown = false;
+  etcd.isDown = etcd.isHeldBack = false;
+  etcd.tell();
   etcd.fate = () => "fine";
   await Promise.all(moves);
   // What was granted while a lease was not renewed is held when it is, or when another daemon has the
@@ -98,7 +105,25 @@ export async function playHistory(seed: number, steps = 150): Promise<string[]> 
     await stage.settle();
     await turnsPass(20);
   }
-  return [...wrong, ...differences(stage, all)];
+  wrong.push(...differences(stage, all));
+  return [...wrong, ...await unanswered(stage, all)];
+}
+
+/** Releases all locks, again and again: then every request has to be answered, and nothing may be left. */
+async function unanswered(stage: FakeEtcdStage, players: readonly Player[]): Promise<string[]> {
+  const holders = () => players.filter(({ id, store }) => store.holdingsOf(id).locks.length > 0);
+  while (holders().length > 0) {
+    for (const player of holders()) {
+      player.beliefs.clear();
+      player.open.add(++player.lastId);
+      player.store.releaseAll(player.id, player.lastId, stage.nowMs);
+    }
+    await stage.settle();
+  }
+  return [
+    ...players.flatMap(({ id, open }) => [...open].map((request) => `${id}.${request} is never answered`)),
+    ...differences(stage, players),
+  ];
 }
 
 /** Has a session ask for something. */
@@ -116,8 +141,9 @@ function act(player: Player, random: Random, now: number): void {
       maxHoldMs: 300,
     }]);
     const names = random(6) === 0 ? ["x", "y"] : [oneOf(random, ["x", "y"])];
-    store.acquire({ session, request, names, mode: oneOf(random, MODES), waitMs, ...life }, now);
-  } else if (what < 4 && beliefs.get(lock)?.mode !== "NL") {
+    const owner = oneOf(random, [undefined, "o"]);
+    store.acquire({ session, request, names, mode: oneOf(random, MODES), waitMs, owner, ...life }, now);
+  } else if (what < 4 && !player.converts.values().some((convert) => convert.lock === lock)) {
     // Until it is answered, nobody can say in which mode it is; so one conversion at a time.
     const belief = beliefs.get(lock) as Belief;
     beliefs.set(lock, { ...belief, mode: "NL" });
@@ -176,6 +202,9 @@ function hear(
   if ("request" in effect && !player.open.delete(effect.request) && effect.type !== "granted") {
     wrong.push(`${effect.type} of ${effect.session} ${effect.request} was not asked for`);
   }
+  const { lock: converted = 0, belief: before } =
+    "request" in effect && player.converts.get(effect.request) || {};
+  if ("request" in effect) player.converts.delete(effect.request);
   if (effect.type === "lost") player.beliefs.delete(effect.lock);
   else if (effect.type === "granted" && effect.fenced.length === 1) {
     believe(player, effect.request, { name: effect.fenced[0].name, mode: effect.mode }, { players, wrong });
@@ -183,9 +212,8 @@ function hear(
     const belief = player.beliefs.get(effect.lock);
     if (belief) believe(player, effect.lock, { ...belief, mode: effect.mode }, { players, wrong });
   } else if (effect.type === "refused") {
-    const { lock = 0, belief } = player.converts.get(effect.request) ?? {};
-    if (effect.code === "NOT_HELD") player.beliefs.delete(lock);
-    else if (belief && player.beliefs.has(lock)) believe(player, lock, belief, { players, wrong });
+    if (effect.code === "NOT_HELD") player.beliefs.delete(converted);
+    else if (before && player.beliefs.has(converted)) believe(player, converted, before, { players, wrong });
   }
 }
 

@@ -964,13 +964,15 @@ export class EtcdStore implements Store {
   /** Makes a refusal that names the parties that block a conversion. */
   #blockedConversion({ lock, mode, request, waitMs }: LocalConversion, code: "BUSY" | "TIMEOUT"): Refused {
     const known = this.#mirror.requests.get(lock.key);
-    if (known?.state !== "held") {
-      const message = `Cannot convert ${lock.place.name} to ${mode}: others are in the way`;
-      return refused({ session: lock.session.id, request }, code, message);
+    if (known?.state === "held") {
+      // A mirror that is behind has an earlier conversion, and may not know who blocks this one.
+      const waiting = known.conversion?.id === request ? known.conversion : undefined;
+      this.#answers.blocked(waiting ?? new Conversion(known.place, request, mode, waitMs, Infinity, 0), code);
+      const refusal = this.#said as Refused;
+      if (refusal.blockedBy?.length) return refusal;
     }
-    const conversion = known.conversion ?? new Conversion(known.place, request, mode, waitMs, Infinity, 0);
-    this.#answers.blocked(conversion, code);
-    return this.#said as Refused;
+    const message = `Cannot convert ${lock.place.name} to ${mode}: others are in the way`;
+    return refused({ session: lock.session.id, request }, code, message);
   }
 
   /** Renews a lock. */

@@ -95,6 +95,14 @@ Deno.test("[I-9] EtcdStore refuses no conversion for the circle of an earlier on
   await playOnStores(stage, "b off 1 -> =b1, ~a4 EX");
 });
 
+Deno.test("[I-17] EtcdStore refuses a conversion under its own id, not that of an earlier one", async () => {
+  await using stage = await LateStage.after("a 1 PR -> +a1\nb 1 PR -> +b1\na conv 1 EX as 2 ->");
+  stage.home(A).cancel(A, 3, 2, 0);
+  await stage.until("cancelled a3");
+  stage.home(A).convert({ session: A, request: 4, lock: 1, mode: "EX", waitMs: 0 }, 0);
+  await stage.until("refused a4 BUSY");
+});
+
 Deno.test("[P-59] EtcdStore grants the newest value, also when the answer to the acquire was lost", async () => {
   await using stage = await LateStage.after(
     'a 1 EX -> +a1\na set 1 old -> =a1 set\na off 1 -> =a1\nb 1 EX -> +b1 "old"',
