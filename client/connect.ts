@@ -62,8 +62,9 @@ export interface ConnectOptions {
    * What renews the session and the locks with a `ttl`. With `event-loop` (the default) the main thread does,
    * and loses them when it is blocked for too long: a program that hangs should not hold locks. With
    * `process` a worker holds the connection and renews as long as the process runs, however busy its main
-   * thread is. Use `maxHold` to limit locks that must not be held for ever. A web page has to be cross-origin
-   * isolated for that.
+   * thread is. Only the main thread connects again: to survive a restart of the daemon, let `grace` be longer
+   * than it is ever busy. Use `maxHold` to limit locks that must not be held for ever. A web page has to be
+   * cross-origin isolated for that.
    */
   readonly liveness?: "event-loop" | "process" | undefined;
   /**

@@ -30,8 +30,8 @@ export function startThread(program: string | URL | undefined): Thread {
 
 function startOwn(): Worker {
   try {
-    // This flag is for the text of a program only.
-    const execArgv = process.execArgv?.filter((flag) => !flag.startsWith("--input-type"));
+    // A worker inherits this flag, which is for the text of a program only. It may not be given all others.
+    const execArgv = process.execArgv?.some((flag) => flag.startsWith("--input-type")) ? [] : undefined;
     // Bundlers recognise this expression, and include the program.
     return new Worker(new URL("./worker.ts", import.meta.url), { execArgv });
   } catch (cause) {

@@ -375,8 +375,8 @@ connect = Client
 @contextlib.contextmanager
 def lock(names: Names, **options: Unpack[AcquireOptions]) -> Iterator[Lock]:
     """
-    Holds a lock for the time of a `with` block, over a connection made for it, with a grace of 30 s. See
-    `Client.lock`.
+    Holds a lock for the time of a `with` block, over a connection made for it, with a grace of 30 s. Its
+    `wait` begins when it has connected. See `Client.lock`.
     """
     with connect(grace=30) as client, client.lock(names, **options) as held:
         yield held

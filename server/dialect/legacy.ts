@@ -297,6 +297,8 @@ function isHeld({ held }: NameState): boolean {
 const MESSAGE_BYTES_MAX = 4_096;
 /** Numbers above 127 begin with the negated count of their bytes, at most 8. */
 const LONG_NUMBER = 0xf8;
+/** The id -64, which defines the first type of a program in newer releases of Go. Go 1.19 begins at 65. */
+const FIRST_DEFINITION = 0x7f;
 
 /** Type ids: those of gob's basic types, and the first two that a stream defines. */
 const TYPE = { boolean: 1, unsigned: 3, text: 6, request: 65, answer: 66 } as const;
@@ -317,11 +319,10 @@ const ANSWER_FIELDS: readonly Field[] = [
 ];
 
 /**
- * Whether a stream is gob, by its second byte, or the first byte of the type id: it never occurs in UTF-8
- * text.
+ * Whether a stream is gob, by its second byte, the first one of the type id: no line of text has it.
  */
 export function isGob(second: number | undefined): boolean {
-  return second !== undefined && second >= LONG_NUMBER;
+  return second !== undefined && (second >= LONG_NUMBER || second === FIRST_DEFINITION);
 }
 
 /**

@@ -216,6 +216,7 @@ export function readLifetimeMs(text: string | undefined): number {
 }
 
 function readSecondsMs(field: string, text: string): number {
-  if (/^\d{1,10}(\.\d{1,3})?$/.test(text)) return Math.round(Number(text) * 1_000);
+  // As programs print a computed number: 4.999871, 1E-05.
+  if (/^\d+(\.\d+)?(e[+-]?\d+)?$/i.test(text)) return Math.round(Number(text) * 1_000);
   throw badRequest(`Cannot read ${field} ${shown(text)}: it is not a number of seconds`);
 }

@@ -30,7 +30,8 @@ export function terraformRoutes(parts: HttpParts, locks: HttpLocks): Routes {
         throw badRequest("Cannot read field ID: want 1 to 64 printable ASCII characters");
       }
       const name = nameOf(request);
-      const [, user = Who, host = request.peer] = /^(.*)@(.*)$/.exec(String(Who)) ?? [];
+      const at = typeof Who === "string" ? Who.lastIndexOf("@") : -1;
+      const [user, host] = at < 0 ? [Who, request.peer] : [`${Who}`.slice(0, at), `${Who}`.slice(at + 1)];
       const asked = readRestAcquire({
         ttl: STATE_TTL_MS_DEFAULT,
         ...request.queryFields("ttl", "wait"),
@@ -55,6 +56,7 @@ export function terraformRoutes(parts: HttpParts, locks: HttpLocks): Routes {
     "UNLOCK /terraform/*": async (request) => {
       const caller = basicCallerOf(request, gate);
       const { ID } = await request.bodyFields(limits);
+      if (ID !== undefined && typeof ID !== "string") throw badRequest("Cannot read field ID: want a text");
       const name = nameOf(request);
       const key = replayKeyOf(name, String(ID));
       const own = locks.repeated(caller, key) ?? await locks.foundBy(caller, key);
@@ -71,7 +73,7 @@ export function terraformRoutes(parts: HttpParts, locks: HttpLocks): Routes {
  */
 async function forceUnlock(
   parts: HttpParts,
-  { caller, name, id }: { readonly caller: Access; readonly name: string; readonly id: unknown },
+  { caller, name, id }: { readonly caller: Access; readonly name: string; readonly id: string | undefined },
 ): Promise<void> {
   const client = { caller, profile: { name: "force-unlock" } };
   const { state, outsideHolder } = await askOnce(parts, client, "described", { op: "who", name });

@@ -283,11 +283,12 @@ export function nameState(all: Resources, name: string, most: number, epochMs: n
   let heldCount = 0;
   // Who waits for a slot waits for each.
   let waitingCount = resources[0]?.waiting ?? 0;
-  for (const place of resources.flatMap((resource) => [...resource.held])) {
-    if (place.orphan) continue;
-    if (place.request.state === "admitting") waitingCount++;
-    else if (heldCount++ < most) held.push(partyOf(place, epochMs));
+  for (const resource of resources) {
+    const unanswered = resource.unanswered();
+    heldCount += resource.held.size - unanswered.length;
+    waitingCount += unanswered.filter(({ orphan }) => !orphan).length;
   }
+  for (const place of heldPlaces(resources).take(most)) held.push(partyOf(place, epochMs));
   for (const place of undecided(resources)) {
     if (waiting.length === most) break;
     waiting.push(partyOf(place, epochMs));
@@ -299,9 +300,7 @@ export function nameState(all: Resources, name: string, most: number, epochMs: n
 /** The places of unanswered requests for a name: with slots, one of each that waits. */
 function* undecided([first, ...others]: readonly Resource[]): Generator<Place> {
   if (first) yield* first.undecided();
-  for (const { held } of others) {
-    for (const place of held) if (place.request.state === "admitting" && !place.orphan) yield place;
-  }
+  for (const other of others) yield* other.unanswered().filter(({ orphan }) => !orphan);
 }
 
 /**

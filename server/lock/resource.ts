@@ -160,12 +160,20 @@ export class Resource {
     }
   }
 
+  /** Returns the places that reserve their mode without a grant: those of ADMITTING requests, and orphans. */
+  unanswered(): Place[] {
+    const found = [];
+    // An iterator takes ten times as long, and there may be 100,000s of holders.
+    for (let place = this.held.first; place; place = place.next) {
+      if (place.orphan || place.request.state === "admitting") found.push(place);
+    }
+    return found;
+  }
+
   /** Returns the places of unanswered requests, ADMITTING and WAITING, in the order of arrival. */
   *undecided(): Generator<Place> {
     const waiting = this.queue?.inOrder() ?? [];
-    const admitting = [...this.held].filter(({ request, orphan }) =>
-      request.state === "admitting" && !orphan
-    );
+    const admitting = this.unanswered().filter(({ orphan }) => !orphan);
     if (admitting.length === 0) yield* waiting;
     else yield* [...admitting, ...waiting].sort((a, b) => a.request.arrival - b.request.arrival);
   }

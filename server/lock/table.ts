@@ -547,7 +547,8 @@ export class LockTable {
     if (!resource) {
       this.resources.set(name, resource = new Resource(name, account));
       this.#countSlot(name, 1);
-      this.#shares.add(account, 1);
+      // Only those that go on after a restart are above the share.
+      this.#shares.addPromised(account);
     }
     return resource;
   }

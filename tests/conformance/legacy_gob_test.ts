@@ -101,6 +101,16 @@ for (const feed of ["whole", "byte by byte"] as const) {
   });
 }
 
+Deno.test("[L-13] a TCP connection is taken for gob whichever release of Go has written it", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path);
+  using socket = await Deno.connect({ port: daemon.tcpPort });
+  const vector = VECTORS.find(({ name }) => name === "an acquire as Go 1.26 writes it")!;
+  await socket.write(bytesOf(vector));
+  const wanted = new GobAnswers().encode(JSON.stringify({ ...vector.messages[0]!, ...SESSION_OUTCOMES[0] }));
+  deepEqual(await within("an answer", readCount(socket, wanted.length)), wanted);
+});
+
 Deno.test("[L-13] a WebSocket that is asked in gob answers in gob, and in JSON what is asked in JSON", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);

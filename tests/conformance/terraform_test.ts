@@ -92,6 +92,17 @@ testTerraform(
   },
 );
 
+testTerraform("[H-1] lock info of any shape is refused as a bad request", async (peer) => {
+  for (const odd of [{ toString: 1 }, [[]], 7, `${"@".repeat(60_000)}\n`]) {
+    for (const field of ["ID", "Who", "Operation", "Version"]) {
+      const { status } = await peer.ask("LOCK /terraform/prod", { body: { ...APPLY, [field]: odd } });
+      equal(status, 400, field);
+    }
+    const { status } = await peer.ask("UNLOCK /terraform/prod", { body: { ID: odd } });
+    equal(status, typeof odd === "string" ? 404 : 400);
+  }
+});
+
 testTerraform("[H-52] an UNLOCK with another ID, or for another name, ends nothing", async (peer) => {
   await peer.ask("LOCK /terraform/prod", { body: APPLY });
   equal((await peer.ask("UNLOCK /terraform/prod", { body: OTHER })).status, 404);

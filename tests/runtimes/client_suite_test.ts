@@ -78,7 +78,7 @@ for (const [name, words, transport, module] of RUNS) {
 }
 
 Deno.test({
-  name: "a program that is a text for node -e can have the renewal worker",
+  name: "a program can have the renewal worker whatever flags Node has, also as a text for -e",
   ignore: node20 === undefined,
   async fn() {
     using directory = temporaryDirectory();
@@ -87,8 +87,11 @@ Deno.test({
       const client = await connect("${running.url}", { liveness: "process" });
       console.log((await client.acquire("a")).held);
       await client.close();`;
-    const words = ["--input-type=module", "-e", program];
-    equal(await runProgram(node20!, words, { cwd: project!.path }), "true\n");
+    await Deno.writeTextFile(`${project!.path}/flags.mjs`, program);
+    for (const words of [["flags.mjs"], ["--input-type", "module", "-e", program]]) {
+      const flags = ["--max-old-space-size=4096", "--expose-gc"];
+      equal(await runProgram(node20!, [...flags, ...words], { cwd: project!.path }), "true\n");
+    }
   },
 });
 

@@ -44,6 +44,8 @@ export interface BenchAcquire {
   readonly session?: string;
   /** The grace of its session, if it is new. By default it has none. */
   readonly graceMs?: number;
+  /** The account of its session, if it is new. By default all have the same. */
+  readonly account?: string;
 }
 
 /** 2026-06-01T00:00:00Z, where the clocks of a bench begin. */
@@ -177,8 +179,8 @@ export class BenchDaemon {
 
   /** Asks for a lock and answers with what was said about it, or undefined when it waits. */
   acquire(request: number, mode: Mode, wanted: BenchAcquire = {}): Effect | undefined {
-    const { name = "x", waitMs = 0, session = "s", graceMs = 0 } = wanted;
-    this.#open(session, graceMs);
+    const { name = "x", waitMs = 0, session = "s", graceMs = 0, account } = wanted;
+    this.#open(session, graceMs, account);
     const asked = { session: session as SessionId, request, names: [name], mode, waitMs };
     this.store.acquire(asked, this.#bench.nowMs);
     this.work();
@@ -327,9 +329,9 @@ export class BenchDaemon {
     for (const fd of this.calls.openDescriptors) this.calls.close(fd);
   }
 
-  #open(session: string, graceMs: number): void {
+  #open(session: string, graceMs: number, account?: string): void {
     if (this.#sessions.has(session)) return;
     this.#sessions.add(session);
-    this.store.openSession(session as SessionId, { name: session }, this.#bench.nowMs, { graceMs });
+    this.store.openSession(session as SessionId, { name: session }, this.#bench.nowMs, { graceMs, account });
   }
 }

@@ -177,6 +177,18 @@ onEach("[I-18] [P-91] locks and waits continue though others have taken all lock
   other.check();
 });
 
+onEach("[P-91] names that continue above the share of their client leave room for others", (saves) => {
+  using bench = new StoreBench();
+  const limited = { ...saves, lockFilesMax: 8 };
+  const one = bench.daemon(limited);
+  for (let lock = 1; lock <= 7; lock++) one.grant(lock, "EX", { ...GRACED, name: `a${lock}` });
+  one.kill();
+  const other = bench.daemon(limited);
+  for (let lock = 1; lock <= 7; lock++) other.grant(lock, "EX", { name: `b${lock}` });
+  deepEqual(other.adopt("g")?.lost, []);
+  other.grant(1, "EX", { session: "ana", account: "ana" });
+});
+
 Deno.test("[I-12] a continued lock does not write over the mark of a daemon whose journal is missing", () => {
   using bench = new StoreBench();
   const [one, two] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
