@@ -41,7 +41,7 @@ export const WHO_PARTIES_MAX = 500;
 /** Most holders, and most waiters, of each name in the answer to a list. */
 export const LIST_PARTIES_MAX = 4;
 
-/** The answer to a list ends when it has this many holders and waiters, even if more names fit. */
+/** The answer to a list or an explain ends at this many holders and waiters, even if more names fit. */
 export const LIST_PAGE_PARTIES_MAX = 1_000;
 
 /** Longest value block, in bytes of UTF-8. */

@@ -38,6 +38,8 @@ export const LIMIT_RULES = {
    */
   // The least has room for an error with a full `blockedBy`, escaped as above.
   outputBytesMax: [1_048_576, 65_536, COUNT_MAX, "bytes that wait to be sent on one connection"],
+  /** The same for all connections together; the client with most of them is disconnected [P-60]. */
+  unsentBytesMax: [134_217_728, 65_536, COUNT_MAX, "bytes that wait to be sent on all connections"],
   /** Lock files that stay open after their last release, so that the next acquire is fast; 0 = none. */
   idleFilesMax: [1_024, 0, COUNT_MAX, "lock files kept open after release"],
   /** How long a connection may stay without a hello, in milliseconds [P-12]. */
@@ -106,6 +108,7 @@ const RISING: readonly (readonly [low: keyof Limits, high: keyof Limits])[] = [
   ["waitersPerSessionMax", "queueLengthMax"],
   // Answers repeat names and texts of a frame, so the output limit must not be smaller.
   ["frameBytesMax", "outputBytesMax"],
+  ["outputBytesMax", "unsentBytesMax"],
   // A call that hangs must leave time to ask another member.
   ["etcdCallMs", "etcdLeaseMs"],
 ];

@@ -186,6 +186,7 @@ export class HttpServer {
       outgoing.on("close", () => {
         clearTimeout(unread);
         connections.setIdle(connection);
+        connections.setUnsent(connection, 0);
         if (request instanceof HttpRequest) request.end({ isSent: outgoing.writableFinished });
         if (connection.request === incoming) connection.goOn();
         resolve();
@@ -193,9 +194,12 @@ export class HttpServer {
     });
     try {
       const answer = await this.#respond(request, connection);
-      connections.commit();
+      // A turn also makes room for the answer.
+      connections.turn(() => connections.commit());
       send(answer, outgoing, request instanceof HttpRequest ? pages.corsHeaders(request.headers) : {});
       if (typeof answer.body !== "function" && !outgoing.destroyed) {
+        const caller = request instanceof HttpRequest ? request.caller : undefined;
+        connections.setUnsent(connection, answer.body?.length ?? 0, caller?.account);
         // A peer that does not read its answer can be closed to make room, and is closed in the end.
         connections.setIdle(connection);
         unread = setTimeout(() => connection.cut(), requestTimeoutMs);

@@ -6,7 +6,7 @@
  * @module
  */
 import type { Fault } from "../../client/protocol/codes.ts";
-import { BLOCKED_BY_MAX, EXPLAIN_PARTIES_MAX } from "../../client/protocol/limits.ts";
+import { BLOCKED_BY_MAX, EXPLAIN_PARTIES_MAX, LIST_PAGE_PARTIES_MAX } from "../../client/protocol/limits.ts";
 import type {
   CycleParty,
   ExplainedHolder,
@@ -546,13 +546,15 @@ export function explain(name: string, options: ExplanationOptions): ExplainedNam
   const { resources, epochMs, namesMax, outside } = options;
   const names = new Set([name, ...meetingPoints(name).filter((each) => resources.has(each))]);
   const explained: ExplainedName[] = [];
+  let parties = 0;
   // The loop includes names that are added during it.
   for (const each of names) {
     const found = resourcesOf(resources, each);
     const state = explainHolders(found, nameState(resources, each, EXPLAIN_PARTIES_MAX, epochMs));
     const { mode, holder } = outside(each);
     explained.push({ ...state, outside: mode, ...(holder ? { outsideHolder: holder } : {}) });
-    if (explained.length === namesMax) break;
+    parties += state.held.length + state.waiting.length;
+    if (explained.length === namesMax || parties >= LIST_PAGE_PARTIES_MAX) break;
     for (const next of namesBehind(found)) names.add(next);
   }
   return explained;

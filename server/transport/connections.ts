@@ -51,6 +51,7 @@ export interface ConnectionsOptions {
     readonly refusalPauseMs: number;
     readonly frameBytesMax: number;
     readonly outputBytesMax: number;
+    readonly unsentBytesMax: number;
     readonly helloTimeoutMs: number;
   };
   /** Called at the end of each turn. Frames that it queues are sent as well. */
@@ -71,6 +72,10 @@ const TELL_INTERVAL_MS = 1_000;
  * client may have, even if they end while it does not read for a moment.
  */
 const CUT_FACTOR = 16;
+/** Less than this does not count for `unsentBytesMax`, in bytes: most answers, which are sent at once. */
+const UNSENT_BYTES_MIN = 16_384;
+/** The share of `unsentBytesMax` that is left after connections were cut for it, so that this is rare. */
+const UNSENT_SHARE = 3 / 4;
 
 /** How much a peer may send until its hello is accepted, in bytes: several hellos of the longest kind. */
 const STRANGER_BYTES_MAX = 16_384;
@@ -120,6 +125,9 @@ export class Connections {
   /** The number of connections of each subject, and the subject of each of them. */
   readonly #shares: Shares;
   readonly #subjectOf = new Map<HttpConnection, string>();
+  /** Connections on which much waits to be sent, and the sum of their bytes. */
+  readonly #unread = new Map<HttpConnection, { readonly bytes: number; readonly account: string }>();
+  #unreadBytes = 0;
   /** When each of these events may be logged again. */
   readonly #tellDueMs = new Map<string, number>();
   #unsent: Connection[] = [];
@@ -229,6 +237,7 @@ export class Connections {
 
   /** Removes an HTTP connection that was closed, or became a WebSocket. */
   leaveHttp(connection: HttpConnection): void {
+    this.setUnsent(connection, 0);
     this.#uncount(connection);
     this.#silent.delete(connection);
     if (this.#http.delete(connection)) this.#count(connection.peer, -1);
@@ -301,6 +310,7 @@ export class Connections {
   /** Removes a connection that was closed. */
   gone(connection: Connection): void {
     this.leave(connection);
+    this.setUnsent(connection, 0);
     this.#silent.delete(connection);
     if (this.#leaving.delete(connection)) this.#count(connection.peer, -1);
     if (this.#open.size + this.#leaving.size === 0) this.#closed?.resolve();
@@ -338,6 +348,8 @@ export class Connections {
 
   turn(work: () => void): void {
     try {
+      // Not at the end: what a turn has written may be taken at once.
+      if (this.#unreadBytes > this.limits.unsentBytesMax) this.#cutUnread();
       work();
       // What is answered is written down with the answers. The beginning of a wait has none.
       if (this.#unsent.length === 0) this.commit();
@@ -374,6 +386,34 @@ export class Connections {
     this.log.warn("connection.cut", { reason: "it does not read", waiting });
     connection.cut();
     return true;
+  }
+
+  /** Records how many bytes wait to be sent on a connection; without an account, its address counts. */
+  setUnsent(connection: HttpConnection, bytes: number, account = connection.peer): void {
+    if (bytes < UNSENT_BYTES_MIN && this.#unread.size === 0) return;
+    this.#unreadBytes -= this.#unread.get(connection)?.bytes ?? 0;
+    if (bytes < UNSENT_BYTES_MIN) return void this.#unread.delete(connection);
+    this.#unread.set(connection, { bytes, account });
+    this.#unreadBytes += bytes;
+  }
+
+  /** Closes connections until little waits to be sent: each time the fullest one of the fullest account. */
+  #cutUnread(): void {
+    const fullestLast = [...this.#unread].sort(([, one], [, other]) => one.bytes - other.bytes);
+    const accounts = [...Map.groupBy(fullestLast, ([, { account }]) => account).values()].map((unread) => {
+      return { unread, bytes: unread.reduce((sum, [, { bytes }]) => sum + bytes, 0) };
+    });
+    while (this.#unreadBytes > UNSENT_SHARE * this.limits.unsentBytesMax) {
+      const fullest = accounts.reduce((one, other) => other.bytes > one.bytes ? other : one);
+      const [connection, { bytes, account }] = fullest.unread.pop()!;
+      fullest.bytes -= bytes;
+      this.counts.slowReaders++;
+      if (this.#isToTell("connection.cut unread")) {
+        this.log.warn("connection.cut", { reason: "its client has most of unsentBytesMax", account });
+      }
+      this.setUnsent(connection, 0);
+      connection.cut();
+    }
   }
 
   /** Closes every connection. */

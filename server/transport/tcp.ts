@@ -77,6 +77,8 @@ class TcpConnection extends Connection implements Wire {
   #written = "";
   /** Their number of characters at the end of the last turn. */
   #waiting = 0;
+  /** The number of bytes of the write in progress. */
+  #writing = 0;
   /** Whether this connection is registered to be flushed at the end of the turn. */
   #isListed = false;
   #sending: Promise<void> | undefined;
@@ -169,6 +171,12 @@ class TcpConnection extends Connection implements Wire {
     // The output of one turn, however long, proves no slow reader.
     else if (this.#connections.cutSlow(this, this.#waiting)) return;
     this.#waiting = this.#written.length;
+    this.#tellUnsent();
+  }
+
+  #tellUnsent(): void {
+    if (this.#state === "closed") return;
+    this.#connections.setUnsent(this, this.#writing + this.#waiting, this.conversation.account);
   }
 
   cut(): void {
@@ -292,7 +300,11 @@ class TcpConnection extends Connection implements Wire {
         const bytes = this.#encoder.encode(this.#written);
         this.#written = "";
         this.#waiting = 0;
+        this.#writing = bytes.length;
+        this.#tellUnsent();
         for (let sent = 0; sent < bytes.length;) sent += await this.#socket.write(bytes.subarray(sent));
+        this.#writing = 0;
+        this.#tellUnsent();
       }
       this.#sending = undefined;
       if (this.#state !== "closing") return;

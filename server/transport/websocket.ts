@@ -110,6 +110,7 @@ class WebSocketConnection extends Connection implements Wire {
     const [socket, connections] = [this.#socket, this.#connections];
     connections.turn(() => connections.enter(this, connections.refusalFor(this.peer)));
     socket.on("data", (bytes: Uint8Array) => void this.#read(bytes));
+    socket.on("drain", () => connections.setUnsent(this, 0));
     // A failed connection is always closed as well.
     socket.on("error", () => {});
     for (const event of ["end", "close"]) socket.on(event, () => connections.turn(() => this.cut()));
@@ -167,6 +168,9 @@ class WebSocketConnection extends Connection implements Wire {
     for (const frame of written) this.#socket.write(this.#encode(frame));
     if (this.#closing !== undefined) this.#sayClose(this.#closing);
     this.#socket.uncork();
+    // Only then is there an event for its end.
+    const unsent = this.#socket.writableNeedDrain ? this.#socket.writableLength : 0;
+    this.#connections.setUnsent(this, unsent, this.conversation.account);
   }
 
   cut(): void {

@@ -3,6 +3,7 @@ import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { type Client, connect } from "../../client/mod.ts";
 import { EtcdStore } from "../../server/store/etcd/etcd_store.ts";
 import type { StoreEffect } from "../../server/store/store.ts";
+import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
 import {
   type DaemonProcess,
   startDaemon,
@@ -113,6 +114,35 @@ for (const [transport, connectDeaf] of Object.entries(DEAF_PEERS)) {
     ok(daemon.log.some(({ event, reason }) => event === "connection.cut" && reason === "it does not read"));
     const metrics = await (await fetch(`http://127.0.0.1:${daemon.httpPort}/metrics`)).text();
     match(metrics, /^distrilock_slow_readers_cut_total 1$/m);
+  });
+}
+
+for (const transport of ["tcp", "websocket", "http"]) {
+  Deno.test(`[P-60] [I-11] a client that reads on none of many connections loses them (${transport})`, async () => {
+    using directory = temporaryDirectory();
+    const keys = `${directory.path}/keys`;
+    writeAccessKeys(keys, { anonymous: "read,acquire:*", ana: "read,acquire:*" });
+    const flags = ["--access-keys", keys, "--unsent-bytes-max", "12000000"];
+    await using daemon = await startDaemonProcess(directory.path, flags);
+    await using client = await connect(daemon.url, { name: LONG_TEXT, host: LONG_TEXT });
+    await Promise.all(Array.from({ length: 500 }, () => {
+      return client.acquire("long", { mode: "CR", reason: LONG_TEXT });
+    }));
+    // 8 MB on each connection: more than the kernel keeps.
+    const asks = Array.from({ length: 10 }, (_, index) => `{"id":${index + 3},"op":"who","name":"long"}`);
+    using stack = new DisposableStack();
+    const ana = stack.use(await DEAF_PEERS.tcp!(daemon));
+    const hello = JSON.stringify({ id: 1, op: "hello", version: 1, accessKey: testAccessKey("ana") });
+    await ana.say([hello, '{"id":2,"op":"acquire","name":"job"}', ...asks]);
+    for (let count = 0; count < 24; count++) {
+      if (transport === "http") {
+        const request = "GET /v1/names/long HTTP/1.1\r\nHost: localhost\r\n\r\n".repeat(asks.length);
+        await writeAll(stack.use(await Deno.connect({ port: daemon.httpPort })), ENCODER.encode(request));
+      } else await stack.use(await DEAF_PEERS[transport]!(daemon)).say([HELLO, ...asks]);
+    }
+    const cut = await eventually("a cut", () => daemon.log.find(({ event }) => event === "connection.cut"));
+    deepEqual([cut.reason, cut.account], ["its client has most of unsentBytesMax", "127.0.0.1"]);
+    equal((await client.who("job")).heldCount, 1, "ana reads no more than they do, on one connection");
   });
 }
 

@@ -23,6 +23,7 @@ Deno.test("DEFAULT_LIMITS are the documented ones", () => {
     watchesPerSessionMax: 16,
     frameBytesMax: 65_536,
     outputBytesMax: 1_048_576,
+    unsentBytesMax: 134_217_728,
     idleFilesMax: 1_024,
     helloTimeoutMs: 10_000,
     requestTimeoutMs: 60_000,

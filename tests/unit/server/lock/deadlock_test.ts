@@ -447,3 +447,13 @@ Deno.test("[P-57] explain bounds names and parties, and tells how many there are
   deepEqual(waiting.map(({ blockedBy }) => blockedBy.length), Array(100).fill(8));
   equal(waiting[99]!.position, 100);
 });
+
+Deno.test("[P-57] explain ends once it has a thousand holders and waiters", () => {
+  const bench = new LockBench();
+  bench.open("a");
+  let id = 0;
+  for (const mode of ["PR", "EX"] as const) {
+    for (let index = 0; index < 600; index++) bench.acquire("a", ++id, mode, { name: `n${index % 6}` });
+  }
+  equal(explained(bench, "n0").length, 5);
+});

@@ -41,6 +41,7 @@ function setUp(log: Log = SILENT_LOG): {
     refusalPauseMs: 0,
     frameBytesMax: 100,
     outputBytesMax: 100,
+    unsentBytesMax: 100_000,
     helloTimeoutMs: 200,
   };
   const connections = new Connections({
