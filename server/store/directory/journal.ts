@@ -31,6 +31,7 @@ import {
 import type { Fault } from "../../../client/protocol/codes.ts";
 import type { ClientProfile, Party } from "../../../client/protocol/messages.ts";
 import type { Mode } from "../../../client/protocol/modes.ts";
+import { assert } from "../../base/assert.ts";
 import { type Clock, epochMsOf } from "../../base/clock.ts";
 import type { Acquire } from "../../lock/commands.ts";
 import { distinct, partyOf } from "../../lock/answers.ts";
@@ -154,6 +155,13 @@ export interface SessionJournals {
   /** Replaces its content, and creates it the first time. Throws an Error like {@link append}. */
   replace(entries: readonly Entry[]): void;
   /**
+   * Begins the next journal with these entries. What is appended goes to both, until {@link finishNext} puts
+   * it in place; a failure, or a {@link replace}, gives it up. Both throw an Error when there is no room.
+   * Absent where a worker writes, which holds nobody up.
+   */
+  beginNext?(entries: readonly Entry[]): void;
+  finishNext?(): void;
+  /**
    * Finds a session that a dead daemon had, and calls `proceed` with it if `isProven` accepts it; else with
    * undefined, or with a fault when journals cannot be read now. The session is this daemon's from then on:
    * no other one finds it, unless `proceed` returns false.
@@ -212,6 +220,8 @@ export class Journals implements SessionJournals {
   #fd = -1;
   #bytes = 0;
   #bytesMax = BYTES_MAX;
+  /** The journal that is being written to replace this one. */
+  #next: { readonly fd: number; readonly head: Run; bytes: number } | undefined;
   /** The lines of the journal, once there was no room for another. */
   #lines: Lines | undefined;
   readonly #dead = new Map<string, DeadJournal>();
@@ -257,14 +267,17 @@ export class Journals implements SessionJournals {
   }
 
   get isLong(): boolean {
-    return this.#bytes > this.#bytesMax;
+    return this.#bytes > this.#bytesMax && !this.#next;
   }
 
   append(entries: readonly Entry[]): void {
     try {
       if (this.#lines) throw new Error("Cannot write the journal: it has to be replaced first");
       this.#bytes += write(this.#calls, this.#fd, this.#bytes, entries);
+      const next = this.#next;
+      if (next) next.bytes += write(this.#calls, next.fd, next.bytes, entries);
     } catch (error) {
+      this.#dropNext();
       this.#correct(entries);
       throw error;
     }
@@ -275,9 +288,8 @@ export class Journals implements SessionJournals {
     if (this.#generation === 0 && !this.#run.isLate) this.#forgetEnded();
     this.#generation ||= 1 + Math.max(0, ...this.#all()?.map(({ run }) => run?.generation ?? 0) ?? []);
     try {
-      const fd = this.#create(entries);
-      this.#closeOwn();
-      this.#fd = fd;
+      this.beginNext(entries);
+      this.finishNext();
     } catch (error) {
       // From then on each change is noted at once; but a worker is told of some by this list alone, and the
       // times change when the clock is set.
@@ -355,6 +367,7 @@ export class Journals implements SessionJournals {
   }
 
   close(isEmpty: boolean): void {
+    this.#dropNext();
     if (isEmpty) this.#calls.unlink(this.#path);
     this.#closeOwn();
     for (const { fd } of this.#dead.values()) this.#calls.close(fd);
@@ -371,28 +384,47 @@ export class Journals implements SessionJournals {
     return Math.round(epochMsOf(this.#clock));
   }
 
-  /** Puts a whole and locked file at the path. */
-  #create(entries: readonly Entry[]): number {
+  beginNext(entries: readonly Entry[]): void {
+    this.#dropNext();
     const scratch = this.#path + NEW;
     const fd = this.#calls.open(scratch, "open-or-create" satisfies OpenMode);
     if (fd < 0) throw new Error(`Cannot write ${scratch}: ${errnoName(-fd)}`);
+    // As long as any that may have to be written over it: with `true`, or after the clock was set.
+    const [epochMs, generation] = [this.#epochMs, this.#generation];
+    const head: Run = { ...this.#run, epochMs, generation, isLate: this.#run.isLate ?? false };
+    const next = this.#next = { fd, head, bytes: 0 };
     try {
       const locked = this.#calls.tryLock(fd, LOCK_WRITE, OWNER_BYTE, 1);
       if (locked < 0) throw new Error(`Cannot lock ${scratch}: ${errnoName(-locked)}`);
-      // As long as any that may have to be written over it: with `true`, or after the clock was set.
-      const [epochMs, generation] = [this.#epochMs, this.#generation];
-      const head: Run = { ...this.#run, epochMs, generation, isLate: this.#run.isLate ?? false };
-      const bytes = write(this.#calls, fd, 0, entries, `${JSON.stringify(head)}\n`);
-      Deno.renameSync(scratch, this.#path);
-      this.#head = head;
-      this.#bytes = bytes;
+      next.bytes = write(this.#calls, fd, 0, entries, `${JSON.stringify(head)}\n`);
     } catch (error) {
-      this.#calls.close(fd);
-      this.#calls.unlink(scratch);
+      this.#dropNext();
       throw error;
     }
-    this.#bytesMax = Math.max(BYTES_MAX, 2 * this.#bytes);
-    return fd;
+  }
+
+  finishNext(): void {
+    const next = this.#next;
+    assert(next, "the next journal was begun");
+    try {
+      Deno.renameSync(this.#path + NEW, this.#path);
+    } catch (error) {
+      this.#dropNext();
+      throw error;
+    }
+    this.#closeOwn();
+    this.#next = undefined;
+    this.#fd = next.fd;
+    this.#head = next.head;
+    this.#bytes = next.bytes;
+    this.#bytesMax = Math.max(BYTES_MAX, 2 * next.bytes);
+  }
+
+  #dropNext(): void {
+    if (!this.#next) return;
+    this.#calls.close(this.#next.fd);
+    this.#calls.unlink(this.#path + NEW);
+    this.#next = undefined;
   }
 
   /**

@@ -32,6 +32,9 @@ const SECRET_BYTES = 32;
 const REPAIR_INTERVAL_MS = 1_000;
 /** How often the journals of dead daemons are looked at, in milliseconds. */
 const TIDY_INTERVAL_MS = 60_000;
+/** How many requests go into the next journal in one turn, and the delay until the next ones, in ms. */
+const COPIED_AT_ONCE = 256;
+const COPIED_EVERY_MS = 1;
 
 /**
  * Returns the secret that the daemons of a directory share, one after the other: the keys of HTTP locks are
@@ -81,6 +84,9 @@ export class SavedSessions {
   readonly #ended: SessionId[] = [];
   /** Tries a journal again that could not be written; due at Infinity while it is whole. */
   readonly #repair: Task = { dueMs: Infinity, heapIndex: -1, run: () => this.commit() };
+  /** The requests that the next journal still lacks; undefined while none is being written. */
+  #uncopied: LockRequest[] | undefined;
+  readonly #copy: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#copySome(now) };
   #tidyMs = 0;
   /** The wall clock at monotonic zero by which the journal has its times, in milliseconds since 1970. */
   #epochMs: number;
@@ -142,8 +148,36 @@ export class SavedSessions {
       this.#write(() => journals.append(entries), dueMs);
       if (now < dueMs && !isClockSet) return;
     }
-    const isEnough = isWritten && !journals.isLong;
-    this.#write(() => isEnough ? journals.append(entries) : journals.replace(this.#all()));
+    this.#write(() => {
+      if (!isWritten || (journals.isLong && !journals.beginNext)) {
+        this.#uncopied = undefined;
+        return journals.replace(this.#all());
+      }
+      journals.append(entries);
+      if (journals.isLong) this.#beginNext(now);
+    });
+  }
+
+  /**
+   * Begins a journal with only what is still true. Its requests follow in steps, as if they had changed: all
+   * at once would hold up the daemon for seconds.
+   */
+  #beginNext(now: number): void {
+    const { journals, requests, timers } = this.#options;
+    const sessions = [...this.#sessions].filter(([, { isSaved }]) => isSaved);
+    journals.beginNext?.(sessions.map(([id, { saved }]) => [id, null, saved]));
+    this.#uncopied = [...requests()];
+    timers.set(this.#copy, now);
+  }
+
+  #copySome(now: number): void {
+    const { journals, timers } = this.#options;
+    for (const request of this.#uncopied?.splice(-COPIED_AT_ONCE) ?? []) this.change(request);
+    this.commit();
+    if (!this.#uncopied) return;
+    if (this.#uncopied.length > 0) return timers.set(this.#copy, now + COPIED_EVERY_MS);
+    this.#uncopied = undefined;
+    this.#write(() => journals.finishNext?.());
   }
 
   /** `repairMs`: when the journal has to be replaced, even if this works. */
@@ -153,6 +187,7 @@ export class SavedSessions {
       write();
       timers.set(this.#repair, repairMs);
     } catch (error) {
+      this.#uncopied = undefined;
       if (this.#repair.dueMs === Infinity) log.warn("store.sessions_unsaved", { error });
       timers.set(this.#repair, Math.min(repairMs, clock.now() + REPAIR_INTERVAL_MS));
     }
@@ -192,7 +227,7 @@ export class SavedSessions {
     const { timers, journals } = this.#options;
     if (this.#repair.dueMs !== Infinity) timers.set(this.#repair, 0);
     this.commit();
-    timers.set(this.#repair, Infinity);
+    for (const task of [this.#repair, this.#copy]) timers.set(task, Infinity);
     journals.close(this.#all().length === 0);
   }
 

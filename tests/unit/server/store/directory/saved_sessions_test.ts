@@ -987,6 +987,42 @@ for (const [how, setMs] of CLOCKS) {
   );
 }
 
+Deno.test("[I-18] [P-86] a long journal is written anew in steps, and is true after each of them", () => {
+  for (const [steps, isFull] of [[0, false], [2, false], [2, true], [9, false]] as const) {
+    using bench = new StoreBench();
+    const one = bench.daemon({ saves: true });
+    const isBegun = () => journals(bench).some((name) => name.endsWith(".new"));
+    for (const session of ["g", "idle"]) one.grant(1, "PR", { session, graceMs: GRACE_MS });
+    one.release(1, "idle");
+    const wanted = { session: "g" as SessionId, names: ["x"], mode: "PR", waitMs: 0 } as const;
+    let last = 1;
+    while (!isBegun() && last < 2_000) {
+      one.store.acquire({ ...wanted, request: ++last, reason: "r".repeat(4_000) }, bench.nowMs);
+      one.work();
+    }
+    ok(isBegun(), "not at once");
+    const held = new Set(Array.from({ length: last }, (_, index) => index + 1));
+    for (let step = 1; step <= steps; step++) {
+      if (isFull && step === steps) one.calls.fail({ kind: "write", errno: ERRNO.ENOSPC, from: 2 });
+      bench.pass(1);
+      // Of those that were copied, and of the others.
+      for (const lock of [step, last - step]) {
+        one.release(lock, "g");
+        held.delete(lock);
+      }
+      one.grant(1 + step, "PR", { session: "idle" });
+    }
+    equal(isBegun(), steps < 9 && !isFull);
+    if (isFull) bench.pass(1_000);
+    one.kill();
+    const other = bench.daemon({ saves: true });
+    for (const session of ["g", "idle"]) deepEqual(other.adopt(session)?.lost, []);
+    const locksOf = (session: string) => other.store.holdingsOf(session as SessionId).locks;
+    deepEqual(new Set(locksOf("g").map(({ lock }) => lock)), held);
+    equal(locksOf("idle").length, steps);
+  }
+});
+
 onEach("[I-18] a session that had no lock when the journal was written anew keeps its next one", (saves) => {
   using bench = new StoreBench();
   const one = bench.daemon(saves);
