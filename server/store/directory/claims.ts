@@ -707,9 +707,13 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
     }
   }
 
-  close(): Promise<void> {
+  unlockAll(): void {
     this.settleSome(this.#options.clock.now(), Infinity);
     this.wipeMarks();
+    this.#files.giveUpAll();
+  }
+
+  close(): Promise<void> {
     this.#files.close();
     this.#ledger.close();
     return Promise.resolve();
@@ -793,6 +797,11 @@ export interface Arbiter extends Claims {
    * reclaim} can answer. Absent if it always can.
    */
   prepare?(session: TakenSession, done: () => void): void;
+  /**
+   * Releases all claims before {@link close}, and leaves the grace marks of held locks. Absent where a worker
+   * closes the journal, too.
+   */
+  unlockAll?(): void;
   /** Releases all claims. Resolves when all descriptors are closed, or cannot be. */
   close(): Promise<void>;
 }

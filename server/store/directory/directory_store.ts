@@ -439,6 +439,9 @@ export class DirectoryStore extends LockTable implements Store {
   close(): Promise<void> {
     // A second close would close descriptors that belong to others by then.
     if (this.#closed) return this.#closed;
+    // From the end of the journal on, other daemons continue the locks: they must not find them taken.
+    this.commit();
+    this.#arbiter.unlockAll?.();
     this.#saved?.close();
     return this.#closed = this.#arbiter.close();
   }

@@ -1023,6 +1023,24 @@ Deno.test("[I-18] [P-86] a long journal is written anew in steps, and is true af
   }
 });
 
+Deno.test("[I-18] a session goes on with all its locks while its last daemon is still closing their files", () => {
+  using bench = new StoreBench();
+  const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
+  for (const lock of [1, 2, 3]) one.grant(lock, "EX", { ...GRACED, name: `n${lock}` });
+  const close = one.calls.close.bind(one.calls);
+  let adopted: ReturnType<typeof other.adopt>;
+  // As on a busy machine: the other one has a turn after each file.
+  one.calls.close = (fd) => {
+    const result = close(fd);
+    adopted ??= other.adopt("g");
+    return result;
+  };
+  one.close();
+  deepEqual(adopted?.lost, []);
+  for (const lock of [1, 2, 3]) ok(other.verified(lock, "g"));
+  equal(bench.daemon({ saves: true }).refusal(1, "EX", { name: "n3" }), "BUSY");
+});
+
 onEach("[I-18] a session that had no lock when the journal was written anew keeps its next one", (saves) => {
   using bench = new StoreBench();
   const one = bench.daemon(saves);
