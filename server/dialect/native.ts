@@ -276,9 +276,12 @@ export class NativeConversation implements Conversation, SessionListener {
       case "ping":
         return this.#send({ id, ok: true, now: this.#wallMs, validFor: session.validForMs });
       case "bye": {
-        this.#session = undefined;
-        this.#isOver = true;
-        return this.#answerEnd(id, session.end(), () => this.#wire.close(CLOSE.normal));
+        const end = () => {
+          this.#session = undefined;
+          this.#isOver = true;
+          this.#answerEnd(id, session.end(), () => this.#wire.close(CLOSE.normal));
+        };
+        return this.#options.sessions.store.deferEnd?.(session.id, end) ? undefined : end();
       }
       case "sessions":
       case "kick":

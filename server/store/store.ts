@@ -137,6 +137,11 @@ export interface Store {
    * refuses commands for locks that are not granted yet.
    */
   defer?(session: SessionId, lock: number, carryOut: () => void): boolean;
+  /**
+   * Does the same with the end of a session, until its earlier commands are answered: a value or a release
+   * that was sent before a `bye` must not be dropped.
+   */
+  deferEnd?(session: SessionId, end: () => void): boolean;
   /** Returns the name of the other daemon that has a session; absent where that cannot be known. */
   daemonOf?(session: SessionId): string | undefined;
   /** Returns the value of a name, if it is known at once and without a lock. */

@@ -69,6 +69,7 @@ import {
   Conversion,
   LockRequest,
   Place,
+  placesOf,
   requestOf,
   SessionLocks,
   type Waiter,
@@ -93,6 +94,7 @@ import {
   Layout,
   type Moment,
   type NoteValue,
+  parseBlock,
   parseConversion,
   parseNote,
   parseRequest,
@@ -103,7 +105,7 @@ import {
   type Stamp,
   type TimeValue,
 } from "./entries.ts";
-import { type ClusterEvent, Follower, grantable, Mirror, type News } from "./mirror.ts";
+import { type ClusterEvent, Follower, grantable, mayBeWritten, Mirror, type News } from "./mirror.ts";
 import {
   convertsOf,
   findConversion,
@@ -163,8 +165,8 @@ export interface EtcdStoreOptions {
  */
 const TRY_ANSWER_MS = 900;
 /**
- * How long a refused request with `wait: 0` is delayed until the mirror knows who blocked it, in
- * milliseconds.
+ * How long an answer is delayed until the mirror knows who blocked the request, or whether the writer of its
+ * value lives, in milliseconds.
  */
 const BLOCKER_MS = 200;
 /** Interval in which reads check whether the mirror follows the cluster again, in milliseconds. */
@@ -187,6 +189,9 @@ const PROMOTIONS_MAX = 64;
  * quarters: more than a session needs to renew all the locks at once that it may have by default.
  */
 const UNANSWERED_MAX = 40_000;
+
+/** The locks for which a break has sent a transaction, by their ids; `isDone`: etcd said that it succeeded. */
+type TriedBreaks = Map<string, { readonly party: Party; isDone: boolean }>;
 
 /** The store on an etcd cluster. */
 export class EtcdStore implements Store {
@@ -271,8 +276,7 @@ export class EtcdStore implements Store {
       this.#mirror.sessions.get(id)?.ended.has(number);
     const refusal = wasUsed
       ? refuseRepeat(wanted, known, { converts })
-      : refuseLock(session, wanted, this.#options.limits, this.#used) ??
-        refuseSlots(this.#mirror.resources, wanted, () => true);
+      : refuseLock(session, wanted, this.#options.limits, this.#used);
     session.highestId = Math.max(session.highestId, number);
     if (refusal) return this.#emit(refused(wanted, refusal.code, refusal.message));
     if (known?.state === "held") return this.#emit(granted(known, this.#epochMs));
@@ -370,10 +374,15 @@ export class EtcdStore implements Store {
       if (succeeded || held) {
         // In the order of the names. The mirror may not have heard of them yet.
         const values = succeeded ? answers.slice(-1 - taken.length, -1) : rest;
+        const texts = taken.map((_name, index) => values[index]?.entries[0]?.value ?? "");
+        const created = held?.created ?? revision;
+        if (texts.some((text) => mayBeWritten(parseBlock(text), request))) {
+          await this.reached(created, BLOCKER_MS);
+        }
         request.places = request.places.filter(({ name }) => taken.includes(name));
         request.places.forEach((place, index) => {
-          place.created = place.token = held?.created ?? revision;
-          place.value = this.#mirror.valueFor(place.name, request, values[index]?.entries[0]?.value ?? "");
+          place.created = place.token = created;
+          place.value = this.#mirror.valueFor(place.name, request, texts[index]);
         });
         return void this.#holds(request, revision);
       }
@@ -385,9 +394,9 @@ export class EtcdStore implements Store {
       }
       const others = refuseSlots(this.#mirror.resources, wanted, () => true);
       if (others) return void this.#refuse(request, refused(wanted, others.code, others.message));
-      if (hasChoice && this.#mirror.revision >= revision) {
-        if (this.#freeNames(request).length >= taken.length) return revision;
-      }
+      // The mirror never reaches a revision that another program has written.
+      const isFree = hasChoice && !request.isLeaving && this.#freeNames(request).length >= taken.length;
+      if (isFree) return this.#mirror.revision;
       if (limit) return void this.#refuse(request, refused(wanted, limit.code, limit.message));
       // Others used a name with another number of slots, and no longer do.
       if (!isTry) return await this.#ask(request, taken);
@@ -428,7 +437,8 @@ export class EtcdStore implements Store {
     const { session, state, isLeaving, key, waitCreated, place: { created } } = request;
     if (state !== "waiting" || isLeaving || !this.#sessions.canHold(session, this.#now)) return;
     const known = this.#mirror.requests.get(key);
-    if (known?.state === "held") this.#copyPlaces(request, known);
+    // An older lock is that of an earlier copy of the request, and was broken.
+    if (known?.state === "held" && known.place.token > waitCreated) this.#copyPlaces(request, known);
     else if (waitCreated > 0) return;
     else if (this.#mirror.revision >= created) return this.#vanished(request);
     this.#grant(request);
@@ -710,7 +720,7 @@ export class EtcdStore implements Store {
     const by = `${this.#options.run}.${++this.#breaks}`;
     const note: NoteValue = { reason: "broken", why, name, token, by };
     const reply = this.#owe(command, `break ${name}`);
-    const tried = new Map<string, Party>();
+    const tried: TriedBreaks = new Map();
     const breakLocks = async () => {
       for (let attempt = 0; !reply.isGiven && !this.#work.isClosed; attempt++) {
         try {
@@ -727,7 +737,7 @@ export class EtcdStore implements Store {
   }
 
   /** Undefined: a lock has changed meanwhile, so the name has to be checked again. */
-  async #break(command: Break, note: NoteValue, tried: Map<string, Party>): Promise<Effect | undefined> {
+  async #break(command: Break, note: NoteValue, tried: TriedBreaks): Promise<Effect | undefined> {
     const { session, request, name, token } = command;
     // Locks in NL exclude no other lock, so they are skipped.
     const heldOf = () =>
@@ -740,7 +750,8 @@ export class EtcdStore implements Store {
       const { request: { session: { id }, places }, mode } = place;
       const { paths, slots } = place.request.wanted;
       const key = requestId(id, place.request.id, slots);
-      tried.set(key, partyOf(place, this.#epochMs));
+      const attempt = { party: partyOf(place, this.#epochMs), isDone: false };
+      tried.set(key, attempt);
       const created = places.map((each) => {
         return { name: each.resource.name, created: this.#mirror.known("h", each)?.created ?? 0 };
       });
@@ -748,11 +759,12 @@ export class EtcdStore implements Store {
       const lease = this.#mirror.sessions.get(id)?.lease ?? 0;
       const plan = this.#transactions.break({ key, mode, names, paths, places: created }, lease, note);
       if (!(await this.#sessions.transact(plan, this.#sessions.all.get(session))).succeeded) return undefined;
+      attempt.isDone = true;
     }
     if (meant.length > 0) await this.#catchUp(session);
-    const parties = [...tried].filter(([key]) => this.#mirror.note(key)?.by === note.by).map(([, party]) =>
-      party
-    );
+    // After a lost answer the note tells. It is gone when the holder's session has ended.
+    const parties = [...tried].filter(([key, { isDone }]) => isDone || this.#mirror.note(key)?.by === note.by)
+      .map(([, { party }]) => party);
     if (parties.length > 0) return { type: "broken", session, request, parties };
     const [other] = heldOf();
     const state = other ? `it is held with token ${other.token}` : "nobody holds it";
@@ -1031,11 +1043,13 @@ export class EtcdStore implements Store {
     lock: LocalRequest,
     written: () => { readonly value?: RequestValue; readonly block?: BlockValue },
   ): Promise<boolean> {
+    // A late copy would overwrite a newer value block.
+    const fences = written().block !== undefined;
     for (;;) {
       const { created } = lock.place;
       const outcome = await this.#sessions.decide(lock.session, (guard) => {
         return this.#transactions.rewrite(guard, lock, written());
-      });
+      }, { fences });
       // Its time may have ended before etcd answered.
       if (!outcome || outcome.succeeded) return outcome !== undefined && lock.state === "held";
       // A conversion that waited may have been done since: then the lock has other keys.
@@ -1468,7 +1482,17 @@ export class EtcdStore implements Store {
     if (request?.state !== "asking" || request.isAnswered) return false;
     const { session, pending, wanted: { atLeastMs, everyMs } } = request;
     if (atLeastMs === undefined && everyMs === undefined) return false;
-    const decided = Promise.race([pending, this.#work.pause(ANSWER_MS)]);
+    return this.#deferUntil(session, pending, carryOut);
+  }
+
+  deferEnd(id: SessionId, end: () => void): boolean {
+    const session = this.#sessions.all.get(id);
+    if (!session || session.unanswered.size === 0) return false;
+    return this.#deferUntil(session, (session.backlog ??= Promise.withResolvers<void>()).promise, end);
+  }
+
+  #deferUntil(session: EtcdSession, done: Promise<void>, carryOut: () => void): true {
+    const decided = Promise.race([done, this.#work.pause(ANSWER_MS)]);
     session.deferred = this.#work.run(decided.then(() => {
       session.deferred = undefined;
       carryOut();
@@ -1740,8 +1764,9 @@ export class EtcdStore implements Store {
     const { conversion, wanted: { names, slots } } = lock;
     this.#lose(lock, reason ?? "store", why);
     // A break deletes all keys, but a manual delete may have left others.
-    const hasOthers = conversion !== undefined || slots !== undefined || names.length > 1;
-    if (reason === undefined && hasOthers) this.#deleteKeys(lock);
+    const hasOthers = reason === undefined && (conversion || slots !== undefined || names.length > 1);
+    // A repeated acquire has made them again, if its first copy was broken.
+    if (hasOthers || request.place.token < lock.place.token) this.#deleteKeys(lock);
   }
 
   /** Deletes the oldest note of a session of this daemon when the one of this lock is one too many. */
@@ -1837,8 +1862,8 @@ export class EtcdStore implements Store {
           if (isDone) break;
           // The change that blocked it will reach the mirror soon.
           await this.#work.rest(attempt);
-          const now = this.#mirror.resources.get(name);
-          const isFirst = now && [...grantable(now)].includes(waiter);
+          // One that takes any of several names may be first at another one by now.
+          const isFirst = placesOf(waiter).some(({ resource }) => [...grantable(resource)].includes(waiter));
           promotion = isFirst ? this.#mirror.promotionOf(waiter) : undefined;
         }
         session.promoting.delete(mark);

@@ -14,7 +14,7 @@
 import type { LossReason, ValueBlock } from "../../../client/protocol/messages.ts";
 import type { Mode } from "../../../client/protocol/modes.ts";
 import type { SessionId } from "../../lock/commands.ts";
-import { allConflict, CONFLICTS, covers, MODE_BIT } from "../../lock/mode.ts";
+import { allConflict, compatible, CONFLICTS, MODE_BIT } from "../../lock/mode.ts";
 import { modeAt } from "../../lock/paths.ts";
 import { Conversion, LockRequest, Place, requestOf, SessionLocks, type Waiter } from "../../lock/request.ts";
 import { Resource } from "../../lock/resource.ts";
@@ -229,8 +229,7 @@ export class Mirror {
       const writer = this.requests.get(open ?? "");
       return writer?.state === "held" && writer.places.some(({ resource }) => resource.name === name);
     };
-    // A value that is still open beside a lock that excludes writers is of a dead writer.
-    const isDone = open === undefined || open === key || (!covers(mode, "CW") && isWriting());
+    const isDone = open === undefined || open === key || (mayBeWritten(block, { mode }) && isWriting());
     return { text: block.text, valid: block.valid && isDone };
   }
 
@@ -493,6 +492,11 @@ export class Mirror {
     requestOf(waiter).session.waitedEnough(waiter);
     events.push({ what: "circle", waiter, cycle });
   }
+}
+
+/** Whether the writer of an open value may live beside a lock. Beside one that excludes writers it is dead. */
+export function mayBeWritten(block: BlockValue | undefined, { mode }: { readonly mode: Mode }): boolean {
+  return block?.open !== undefined && compatible(mode, "PW");
 }
 
 function fateOf(fates: Map<string, Fate>, id: string): Fate {

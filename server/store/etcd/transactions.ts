@@ -289,9 +289,13 @@ export class Transactions {
     const { names, mode, key, created, converts, value } = promotion;
     const [name = ""] = names;
     if (!converts) {
+      // Conversions go first. Names with slots have none, but other keys below `c/`.
+      const sections = value.slots === undefined ? ["h", "c"] as const : ["h"] as const;
       return [
         since(this.#layout.request("w", value.names[0] ?? "", mode, key), created),
-        ...names.flatMap((each) => this.#layout.free("h", each, modeAt(promotion, each), leaving)),
+        ...names.flatMap((each) =>
+          sections.flatMap((section) => this.#layout.free(section, each, modeAt(promotion, each), leaving))
+        ),
       ];
     }
     const hold = this.#layout.request("h", name, converts.from, key);

@@ -231,3 +231,13 @@ Deno.test("[I-1] EtcdStore answers a convert from PR to CW when etcd has decided
   await stage.settle();
   deepEqual(said(stage), ["converted a2"]);
 });
+
+Deno.test("[P-59] EtcdStore lets no late copy of a value overwrite a newer one", async () => {
+  await using stage = new FakeEtcdStage();
+  await playOnStores(stage, "a 1 EX -> +a1");
+  let count = 0;
+  stage.etcd.fate = () => count++ === 0 ? "late" : "fine";
+  await playOnStores(stage, "a set 1 old -> =a1 set\na set 1 new -> =a1 set");
+  stage.etcd.deliver();
+  await playOnStores(stage, 'a end ->\nb 1 EX -> +b1 "new"?');
+});

@@ -4,13 +4,14 @@
  *
  * @module
  */
-import { deepEqual, ok } from "node:assert/strict";
+import { deepEqual, equal, ok } from "node:assert/strict";
 import type { Mode } from "../../../../../client/protocol/modes.ts";
 import type { Acquire } from "../../../../../server/lock/commands.ts";
+import { slotNames } from "../../../../../server/lock/slots.ts";
 import { remove } from "../../../../../server/store/etcd/calls.ts";
 import type { SessionId, StoreEffect } from "../../../../../server/store/store.ts";
 import { eventually } from "../../../../support/eventually.ts";
-import { breathe, pass, said } from "../../../../support/stage_steps.ts";
+import { breathe, pass, said, turnsPass } from "../../../../support/stage_steps.ts";
 import { playOnStores } from "../../../../support/store_scenario.ts";
 import { FakeEtcdStage } from "../../../../support/store_stage.ts";
 
@@ -49,6 +50,26 @@ class LateStage extends FakeEtcdStage {
   loseAnswer(): void {
     let count = 0;
     this.etcd.fate = () => count++ === 0 ? "answer-lost" : "fine";
+  }
+
+  /** Tells only the daemon of one session of all that has happened. */
+  tellOnly(session: SessionId): void {
+    let watch = 0;
+    this.etcd.tell(() => this.stores[watch++] === this.home(session) ? Infinity : 0);
+  }
+
+  /** Has a session break the lock on x, and waits for the answer. */
+  async break(session: SessionId, onBroken = () => {}): Promise<void> {
+    const token = this.etcd.entries.get(this.etcd.keys("t/h/x")[0]!)!.created;
+    this.home(session).break({ session, request: 80, name: "x", token, reason: "hangs" }, this.nowMs);
+    const isAnswer = (effect: StoreEffect) => "request" in effect && effect.request === 80;
+    const answer = await eventually("an answer", () => {
+      if (this.etcd.keys("t/h/x").length === 0) onBroken();
+      this.tellOnly(session);
+      return this.effects.find(isAnswer);
+    });
+    this.effects = this.effects.filter((effect) => !isAnswer(effect));
+    equal(answer.type, "broken");
   }
 
   async catchUp(): Promise<string[]> {
@@ -132,8 +153,7 @@ Deno.test("[I-15] EtcdStore answers a conversion that came back to its mode in a
   deepEqual(await stage.acquire(B, 2), ["granted b2"]);
   deepEqual(await stage.convert(A, 3, "EX"), []);
   // Only the daemon of b catches up, and converts the lock with its release.
-  let watch = 0;
-  stage.etcd.tell(() => watch++ === 1 ? Infinity : 0);
+  stage.tellOnly(B);
   deepEqual(await stage.release(B, 2), ["released b90"]);
   stage.etcd.cut();
   stage.etcd.compact();
@@ -147,4 +167,87 @@ Deno.test("[I-17] EtcdStore ends a wait in time that was granted while its watch
   deepEqual(said(stage), ["refused a1 TIMEOUT"]);
   deepEqual(await stage.catchUp(), []);
   await playOnStores(stage, "b 2 EX wait 0 -> +b2");
+});
+
+for (const isTaken of [false, true]) {
+  Deno.test(`[I-15] EtcdStore leaves nothing of a lock that was broken before its acquire was repeated (${isTaken ? "taken" : "free"})`, async () => {
+    await using stage = await LateStage.after("a 1 EX z -> +a1\nb 1 EX y -> +b1");
+    // The answer is lost, and so is all else of a until the break is done.
+    let count = 0;
+    stage.etcd.fate = (transaction) => {
+      return !JSON.stringify(transaction).includes("t/s/a")
+        ? "fine"
+        : count++
+        ? "request-lost"
+        : "answer-lost";
+    };
+    deepEqual(await stage.acquire(A, 2), []);
+    await stage.break(B);
+    if (isTaken) deepEqual(await stage.acquire(B, 2), ["granted b2"]);
+    stage.etcd.fate = () => "fine";
+    await eventually("it is repeated", () => stage.etcd.keys("t/").some((key) => key.endsWith("4a.2")));
+    await breathe();
+    const told = isTaken ? ["refused a2 CANCELLED"] : ["granted a2", "lost a2 broken"];
+    deepEqual(await stage.catchUp(), told);
+    deepEqual(stage.etcd.keys("t/").filter((key) => key.endsWith("4a.2")), []);
+  });
+}
+
+Deno.test("[P-44] EtcdStore tells of a break whose holder has left at once, as those of HTTP do", async () => {
+  await using stage = await LateStage.after("a 1 EX -> +a1\nb 1 EX y -> +b1");
+  const { lease } = stage.etcd.entries.get("t/s/a")!;
+  await stage.break(B, () => stage.etcd.endLease(lease));
+});
+
+Deno.test("[P-104] EtcdStore refuses no try for a slot while one is free", async () => {
+  await using stage = await LateStage.after("a 1 EX z -> +a1\nb 1 EX y -> +b1");
+  const slot = { names: slotNames("x", 2), slots: 2, take: 1, waitMs: 0 };
+  deepEqual(await stage.acquire(B, 2, slot), ["granted b2"]);
+  // The revision of the answer is one of which no watch tells.
+  stage.etcd.transact({ when: [], then: [{ do: "put", key: "other", value: "" }], otherwise: [] });
+  deepEqual(await stage.acquire(A, 2, slot), []);
+  stage.etcd.tell();
+  await stage.until("granted a2");
+});
+
+Deno.test("[P-30] EtcdStore takes another number of slots for a name that was just released", async () => {
+  await using stage = await LateStage.after("a 1 EX -> +a1");
+  deepEqual(await stage.release(A, 1), ["released a90"]);
+  const heard = await stage.acquire(A, 2, { names: slotNames("x", 5), slots: 5, take: 1 });
+  deepEqual([...heard, ...await stage.catchUp()], ["granted a2"]);
+});
+
+Deno.test("[I-15] EtcdStore grants any of several names when a conversion has taken the first that was free", async () => {
+  await using stage = await LateStage.after("a 1 EX z -> +a1\nb 1 NL -> +b1\nb 2 EX -> +b2\nb 3 EX y -> +b3");
+  deepEqual(await stage.acquire(A, 2, { names: ["x", "y"], take: 1 }), []);
+  stage.tellOnly(A);
+  await stage.release(B, 2);
+  deepEqual(await stage.convert(B, 4, "EX"), ["converted b4"]);
+  await stage.release(B, 3);
+  stage.etcd.isHeldBack = false;
+  stage.etcd.tell();
+  await stage.until("granted a2");
+});
+
+Deno.test("[P-39] EtcdStore grants no waiter before a conversion of which it has not heard", async () => {
+  await using stage = await LateStage.after("a 1 PW -> +a1\nb 1 CR -> +b1\nb 2 PR ->");
+  deepEqual(await stage.convert(B, 3, "EX"), []);
+  deepEqual(await stage.release(A, 1), ["released a90"]);
+  await stage.catchUp();
+  deepEqual(stage.home(B).holdingsOf(B).locks.map(({ lock, mode }) => `${lock} ${mode}`), ["1 EX"]);
+});
+
+Deno.test("[P-59] EtcdStore calls a value valid as long as its writer lives, and no longer", async () => {
+  for (const [mode, isDead] of [["PR", true], ["CR", true], ["CR", false]] as const) {
+    await using stage = await LateStage.after(`a 1 EX z -> +a1\nb 1 ${isDead ? "PW" : "NL"} -> +b1`);
+    if (!isDead) await stage.acquire(B, 2, { mode: "PW" });
+    stage.home(B).setValue({ session: B, request: 3, lock: isDead ? 1 : 2, value: "half" }, 0);
+    await stage.until("value-set b3");
+    if (isDead) await stage.home(B).endSession(B, 0);
+    stage.home(A).acquire({ session: A, request: 2, names: ["x"], mode, waitMs: 0 }, 0);
+    await turnsPass(10);
+    await stage.catchUp();
+    ok(stage.last?.type === "granted");
+    deepEqual(stage.last.fenced[0].value, { text: "half", valid: !isDead }, mode);
+  }
 });
