@@ -35,7 +35,10 @@ export interface Wire {
   readonly transport: "tcp" | "websocket" | "in-process";
   /** The address of the peer, for people. */
   readonly peer: string;
-  /** The approximate number of bytes that wait to be sent, without those of a write in progress. */
+  /**
+   * The approximate number of bytes that wait to be sent, without those of a write in progress; more when the
+   * daemon is short of room for them.
+   */
   readonly unsentBytes: number;
   /**
    * Counts the connection for an account, or returns why that may have no more. Absent where connections take

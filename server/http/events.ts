@@ -189,6 +189,8 @@ class EventStream implements SessionListener {
     const isKnown = seq <= this.#lastSeq && seq + 1 >= firstSeq;
     if (!isKnown) return this.#writeEvent({ type: "resync", seq: this.#lastSeq });
     for (const told of this.#memory) {
+      const isFull = reader.unsentBytes > this.#parts.limits.outputBytesMax;
+      if (isFull) return this.#writeEvent({ type: "resync", seq: this.#lastSeq });
       const mayRead = told.type === "resync" || access.allows("read", told.happening.name);
       if (told.seq > seq && mayRead) this.#writeEvent(told);
     }
@@ -283,8 +285,10 @@ class Reader {
     this.#backlogBytes += Buffer.byteLength(text);
   }
 
+  /** Ends the answer. A connection that is behind is cut: no limit would count what waits for it. */
   end(): void {
-    this.outgoing.end(this.#backlog.join(""));
+    if (this.#backlog.length > 0) this.outgoing.destroy();
+    else this.outgoing.end();
   }
 }
 

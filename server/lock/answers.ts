@@ -544,7 +544,8 @@ export interface ExplanationOptions {
  */
 export function explain(name: string, options: ExplanationOptions): ExplainedName[] {
   const { resources, epochMs, namesMax, outside } = options;
-  const names = new Set([name, ...meetingPoints(name).filter((each) => resources.has(each))]);
+  const isUsed = (each: string) => resources.has(each) || outside(each).mode !== null;
+  const names = new Set([name, ...meetingPoints(name).filter(isUsed)]);
   const explained: ExplainedName[] = [];
   let parties = 0;
   // The loop includes names that are added during it.

@@ -27,6 +27,8 @@ export interface Access {
    * Its use of shared resources counts for this account: its subject, or its address without an access key.
    */
   readonly account: string;
+  /** Equal for all that have the same access key, and so the same rights. It does not reveal the key. */
+  readonly keyId?: string;
   /**
    * Why the access is over, as the end of a sentence; undefined while it is valid. After its end it allows
    * nothing.

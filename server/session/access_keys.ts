@@ -98,6 +98,7 @@ export class AccessKeyGate implements Gate {
       [...this.#entries.keys()].some((key) => this.#find(key)?.subject === subject);
     return {
       ...owner,
+      keyId: `${owner.subject} ${key}`,
       get ended() {
         return rules() ? undefined : "its access key was withdrawn or has expired";
       },

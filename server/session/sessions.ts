@@ -127,7 +127,7 @@ export class Sessions {
         this.#sessions.get(effect.session)?.listener?.hear(effect);
       },
       unsentBytes: (session) => this.#unsentBytes(session),
-      mayHear: (session, name) => this.#sessions.get(session)?.access.allows("read", name) ?? false,
+      accessOf: (session) => this.#sessions.get(session)?.access,
       tellOfWaiters: (session) => options.store.tellOfWaiters(session),
       listen: (isWanted) =>
         options.store.watch(isWanted ? this.#onHappening : undefined, () => {

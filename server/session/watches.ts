@@ -27,6 +27,7 @@ import { assert } from "../base/assert.ts";
 import type { Task, Timers } from "../base/deadlines.ts";
 import type { YieldWish } from "../lock/commands.ts";
 import type { Happening, Refused, SessionId } from "../store/store.ts";
+import type { Access } from "./access.ts";
 
 export interface WatchEvent {
   readonly type: "event";
@@ -55,6 +56,8 @@ export interface Watching {
 
 export type WatchEffect = Watching | WatchEvent | WatchResync;
 
+type Rights = Pick<Access, "keyId" | "allows">;
+
 export interface WatchesOptions {
   readonly limits: {
     readonly watchesPerSessionMax: number;
@@ -65,8 +68,8 @@ export interface WatchesOptions {
   readonly tell: (effect: WatchEffect | Refused | YieldWish) => void;
   /** Returns the number of bytes that wait to be sent to a session; Infinity while it has no listener. */
   readonly unsentBytes: (session: SessionId) => number;
-  /** Whether a session may read a name now. */
-  readonly mayHear: (session: SessionId, name: string) => boolean;
+  /** Returns the present rights of a session. */
+  readonly accessOf: (session: SessionId) => Rights | undefined;
   /** Emits a `yield` for each lock of a session for which others wait, if its holder wants to know that. */
   readonly tellOfWaiters: (session: SessionId) => void;
   /** Called when the first watch begins and when the last one ends: describing events costs time. */
@@ -105,6 +108,9 @@ interface Watch {
   isBehind: boolean;
 }
 
+/** Watches of one prefix, by their access keys. */
+type ByKey = Map<unknown, { readonly rights: Rights | undefined; readonly watches: Watch[] }>;
+
 /** Tells sessions the events before `endCount`. */
 interface Round {
   readonly beganMs: number;
@@ -131,6 +137,8 @@ export class Watches {
   #forgottenCount = 0;
   /** The watches to be told in the next round: some of {@link #byPrefix}. */
   #concerned = new Set<ReadonlySet<Watch>>();
+  /** Some of {@link #byPrefix} for which events were dropped in this round. */
+  readonly #overrun = new Map<ReadonlySet<Watch>, ByKey>();
   #round: Round | undefined;
   #restEndsMs = 0;
   /** The time of the last event or deadline. */
@@ -220,11 +228,33 @@ export class Watches {
       if (!watches) continue;
       isHeard = true;
       if (this.#happenings.length < UNTOLD_MAX) this.#concerned.add(watches);
-      else for (const watch of watches) if (this.#mayHear(watch.watcher, name)) this.#fallBehind(watch);
+      else this.#drop(watches, name);
     }
     if (!isHeard) return;
     if (this.#happenings.length < UNTOLD_MAX) this.#happenings.push(happening);
     this.#arm();
+  }
+
+  /**
+   * Drops an event: those watches fall behind that may read its name. That is checked once for each access
+   * key, since thousands of watches may have one that never hears of anything.
+   */
+  #drop(sharers: ReadonlySet<Watch>, name: string): void {
+    let byKey = this.#overrun.get(sharers);
+    if (!byKey) {
+      this.#overrun.set(sharers, byKey = new Map());
+      for (const watch of sharers) this.#addByKey(byKey, watch);
+    }
+    for (const [key, { rights, watches }] of byKey) {
+      if (!rights?.allows("read", name)) continue;
+      byKey.delete(key);
+      for (const watch of watches) if (sharers.has(watch)) this.#fallBehind(watch);
+    }
+  }
+
+  #addByKey(byKey: ByKey, watch: Watch): void {
+    const rights = this.#options.accessOf(watch.watcher.session);
+    byKey.getOrInsertComputed(rights?.keyId ?? rights, () => ({ rights, watches: [] })).watches.push(watch);
   }
 
   /** Tells all watches, soon, that they missed events. */
@@ -308,6 +338,7 @@ export class Watches {
 
   #endRound({ beganMs, endCount }: Round, now: number): void {
     this.#round = undefined;
+    this.#overrun.clear();
     this.#restEndsMs = now + (now - beganMs);
     this.#happenings = this.#happenings.slice(endCount - this.#forgottenCount);
     this.#forgottenCount = endCount;
@@ -331,7 +362,7 @@ export class Watches {
   }
 
   #mayHear({ session }: Watcher, name: string): boolean {
-    return this.#options.mayHear(session, name);
+    return this.#options.accessOf(session)?.allows("read", name) ?? false;
   }
 
   #tell(watch: Watch, happening: Happening): void {
@@ -395,6 +426,8 @@ export class Watches {
   #follow(watch: Watch): void {
     const { prefix } = watch;
     const sharers = this.#byPrefix.get(prefix);
+    const byKey = sharers && this.#overrun.get(sharers);
+    if (byKey) this.#addByKey(byKey, watch);
     if (sharers) sharers.add(watch);
     else {
       this.#byPrefix.set(prefix, new Set([watch]));

@@ -388,8 +388,17 @@ export class Connections {
     return true;
   }
 
-  /** Records how many bytes wait to be sent on a connection; without an account, its address counts. */
-  setUnsent(connection: HttpConnection, bytes: number, account = connection.peer): void {
+  /**
+   * For how many bytes each one counts that waits to be sent. When all connections together have much, each
+   * counts as slow sooner and gets no more events: else others could have it cut.
+   */
+  get unsentWeight(): number {
+    const { unsentBytesMax, outputBytesMax } = this.limits;
+    return this.#unreadBytes > unsentBytesMax / 2 ? outputBytesMax / UNSENT_BYTES_MIN : 1;
+  }
+
+  /** Records how many bytes wait to be sent on a connection. All strangers have one account. */
+  setUnsent(connection: HttpConnection, bytes: number, account = "all strangers"): void {
     if (bytes < UNSENT_BYTES_MIN && this.#unread.size === 0) return;
     this.#unreadBytes -= this.#unread.get(connection)?.bytes ?? 0;
     if (bytes < UNSENT_BYTES_MIN) return void this.#unread.delete(connection);

@@ -117,7 +117,7 @@ class TcpConnection extends Connection implements Wire {
   }
 
   get unsentBytes(): number {
-    return this.#written.length;
+    return this.#written.length * this.#connections.unsentWeight;
   }
 
   countFor(account: string): Fault | undefined {

@@ -119,7 +119,7 @@ class WebSocketConnection extends Connection implements Wire {
   }
 
   get unsentBytes(): number {
-    return this.#socket.writableLength + this.#writtenLength;
+    return (this.#socket.writableLength + this.#writtenLength) * this.#connections.unsentWeight;
   }
 
   countFor(account: string): Fault | undefined {

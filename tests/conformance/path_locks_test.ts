@@ -119,3 +119,16 @@ async function playHistory(open: () => StoreStage, seed: number): Promise<void> 
   }
   deepEqual([...waiting], [], `seed ${seed}: what is free is granted`);
 }
+
+for (const [kind, makeStage] of Object.entries(STAGES)) {
+  Deno.test(`[P-57] explain shows a path lock above a name (${kind})`, async () => {
+    await using stage = makeStage();
+    acquire(stage, "a", 1, { path: "src", mode: "EX", tree: true }, 0);
+    await stage.settle();
+    stage.home("b").explain("b" as SessionId, 1, "src/db", stage.nowMs);
+    await stage.settle();
+    const names = stage.effects.flatMap((effect) => effect.type === "explained" ? effect.names : []);
+    const modes = names.map(({ name, held, outside }) => [name, held[0]?.mode ?? outside]);
+    deepEqual(modes, [["src/db", null], ["src/*", "EX"]]);
+  });
+}

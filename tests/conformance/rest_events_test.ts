@@ -2,6 +2,7 @@
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";
+import { readToEnd } from "../support/hostile_input.ts";
 import { connectRaw } from "../support/raw_peer.ts";
 import { type RestOptions, RestPeer } from "../support/rest_peer.ts";
 
@@ -252,6 +253,38 @@ testRest("[H-17] a client that reads slowly is told of a gap, and costs no memor
     isOver = (await slow.happening()).startsWith("granted a-end");
   }
   await slow[Symbol.asyncDispose]();
+}, ["--output-bytes-max", "65536"]);
+
+testRest(
+  "[H-17] [I-11] a resumed stream leaves nothing behind for a reader that is behind",
+  async (peer, daemon) => {
+    await using events = await openEvents(peer);
+    using deaf = await Deno.connect({ port: daemon.httpPort });
+    const head = `GET /v1/events HTTP/1.1\r\nhost: localhost\r\nlast-event-id: ${events.lastId}\r\n\r\n`;
+    await deaf.write(new TextEncoder().encode(head));
+    equal(await events.next(), undefined);
+    await using native = await connectRaw(daemon, "tcp");
+    // More than the kernel keeps.
+    for (let id = 2; id < 12_000; id += 2) {
+      await native.say({ id, op: "acquire", name: "a", reason: "y".repeat(250), labels: LABELS });
+      await native.ask({ id: id + 1, op: "release", lock: id });
+    }
+    await using _again = await openEvents(peer, "", after(events.lastId));
+    const heard = await within("the end of the connection", readToEnd(deaf));
+    ok(!heard.endsWith("\r\n0\r\n\r\n"), "it is cut");
+  },
+);
+
+testRest("[H-17] a long past is not told again: a resync stands for the rest", async (peer) => {
+  await using events = await openEvents(peer);
+  const { lastId } = events;
+  for (let count = 0; count < 100; count++) {
+    await peer.acquire({ name: "a", mode: "NL", labels: LABELS });
+    await events.happening();
+  }
+  await using again = await openEvents(peer, "", after(lastId));
+  let told = 0;
+  while (await again.happening() !== "resync") ok(++told < 100);
 }, ["--output-bytes-max", "65536"]);
 
 testRest("[H-17] a client that does not read at all is cut", async (peer, daemon) => {

@@ -147,6 +147,23 @@ for (const transport of ["tcp", "websocket", "http"]) {
 }
 
 for (const [transport, connectDeaf] of Object.entries(DEAF_PEERS)) {
+  Deno.test(`[P-60] [P-62] events of others cut none of many watchers that do not read (${transport})`, async () => {
+    using directory = temporaryDirectory();
+    // Half of it is more than all events of one turn.
+    await using daemon = await startDaemonProcess(directory.path, ["--unsent-bytes-max", "10000000"]);
+    await using client = await connect(daemon.url, { name: LONG_TEXT, host: LONG_TEXT });
+    using stack = new DisposableStack();
+    for (let count = 0; count < 40; count++) {
+      const asks = ['{"id":2,"op":"watch"}', '{"id":3,"op":"acquire","name":"job","mode":"PR"}'];
+      await stack.use(await connectDeaf(daemon)).say([HELLO, ...asks]);
+    }
+    await eventually("their locks", async () => (await client.who("job")).heldCount === 40);
+    await beginManyWaits(client, "job");
+    equal((await client.who("job")).heldCount, 40);
+  });
+}
+
+for (const [transport, connectDeaf] of Object.entries(DEAF_PEERS)) {
   Deno.test(`others cannot take the lock of a client that does not read for a while (${transport})`, async () => {
     using directory = temporaryDirectory();
     await using daemon = await startDaemonProcess(directory.path, ["--output-bytes-max", "65536"]);
@@ -394,4 +411,19 @@ Deno.test("[P-61] connections that are over leave nothing behind, whether their 
     }
   }
   await socketsBackTo(before, daemon.pid);
+});
+
+Deno.test("[P-15] [P-30] a bye on etcd drops no request that was sent before it", async () => {
+  await using daemon = await startOnEtcd({});
+  await using first = await connectRaw(daemon, "tcp");
+  await using next = await connectRaw(daemon, "tcp");
+  const work = { id: 2, op: "acquire", name: "nightly", every: 3_600_000 };
+  await first.ask(work);
+  const last = [{ op: "set", lock: 2, done: true }, { op: "release", lock: 2 }, { op: "bye" }];
+  await first.say(last.map((request, index) => JSON.stringify({ id: 3 + index, ...request })).join("\n"));
+  for (const id of [3, 4, 5]) {
+    const answer = await first.hear();
+    deepEqual([answer?.id, answer?.ok], [id, true]);
+  }
+  equal((await next.ask(work)).error?.code, "DONE");
 });

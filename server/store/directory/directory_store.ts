@@ -374,13 +374,10 @@ export class DirectoryStore extends LockTable implements Store {
     const meetings = meetingPoints(name);
     this.#arbiter.look([name, ...meetings], now, (outsideOf) => {
       const state = nameState(this.resources, name, WHO_PARTIES_MAX, this.#epochMs);
-      const { mode: outside, holder, fault: ownFault } = outsideOf(name);
-      const atMeetings = meetings.map(outsideOf);
-      const fault = ownFault ?? atMeetings.find(({ fault }) => fault)?.fault;
-      // The name would look free.
-      if (fault && state.heldCount === 0 && outside === null) {
-        return this.#emit({ type: "refused", session, request, ...fault });
-      }
+      const [own, atMeetings] = [outsideOf(name), meetings.map(outsideOf)];
+      const fault = state.heldCount === 0 ? whyUnknown([own, ...atMeetings]) : undefined;
+      if (fault) return this.#emit({ type: "refused", session, request, ...fault });
+      const { mode: outside, holder } = own;
       const outsidePaths = atMeetings.flatMap(({ holder }) => holder ?? [])
         .filter(({ path }) => path !== undefined && isRelated(path, name));
       const paths = distinct([
@@ -401,9 +398,10 @@ export class DirectoryStore extends LockTable implements Store {
 
   explain(session: SessionId, request: number, name: string, now: number): void {
     const names = this.#explain(name, () => NOTHING_OUTSIDE).map((explained) => explained.name);
-    this.#arbiter.look(names, now, (outsideOf) => {
+    const own = [name, ...meetingPoints(name)];
+    this.#arbiter.look([...new Set([...own, ...names])], now, (outsideOf) => {
       const explained = this.#explain(name, outsideOf);
-      const fault = explained[0]?.heldCount === 0 ? outsideOf(name).fault : undefined;
+      const fault = explained[0]?.heldCount === 0 ? whyUnknown(own.map(outsideOf)) : undefined;
       if (fault) this.#emit({ type: "refused", session, request, ...fault });
       else this.#emit({ type: "explained", session, request, names: explained });
     });
@@ -469,6 +467,14 @@ export class DirectoryStore extends LockTable implements Store {
     }
     return undefined;
   }
+}
+
+/**
+ * Returns why a name that no session here holds may only look free: by what others hold of it, and then of
+ * the paths around it.
+ */
+function whyUnknown(outsides: readonly Outside[]): Fault | undefined {
+  return outsides[0]?.mode ? undefined : outsides.find(({ fault }) => fault)?.fault;
 }
 
 /** Locks first, the strongest before others of the same name; then waits, as they arrived. */

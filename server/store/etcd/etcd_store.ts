@@ -190,7 +190,7 @@ const PROMOTIONS_MAX = 64;
  */
 const UNANSWERED_MAX = 40_000;
 
-/** The locks for which a break has sent a transaction, by their ids; `isDone`: etcd said that it succeeded. */
+/** The locks for which a break has sent a transaction, by their ids; `isDone`: it has succeeded. */
 type TriedBreaks = Map<string, { readonly party: Party; isDone: boolean }>;
 
 /** The store on an etcd cluster. */
@@ -374,16 +374,7 @@ export class EtcdStore implements Store {
       if (succeeded || held) {
         // In the order of the names. The mirror may not have heard of them yet.
         const values = succeeded ? answers.slice(-1 - taken.length, -1) : rest;
-        const texts = taken.map((_name, index) => values[index]?.entries[0]?.value ?? "");
-        const created = held?.created ?? revision;
-        if (texts.some((text) => mayBeWritten(parseBlock(text), request))) {
-          await this.reached(created, BLOCKER_MS);
-        }
-        request.places = request.places.filter(({ name }) => taken.includes(name));
-        request.places.forEach((place, index) => {
-          place.created = place.token = created;
-          place.value = this.#mirror.valueFor(place.name, request, texts[index]);
-        });
+        await this.#takePlaces(request, { taken, created: held?.created ?? revision, values });
         return void this.#holds(request, revision);
       }
       const waits = wait?.entries[0]?.created ?? (queued?.branch?.succeeded ? revision : undefined);
@@ -408,6 +399,23 @@ export class EtcdStore implements Store {
       this.#refuse(request, unavailable(wanted, `lock ${describeWish(request)}`, error));
     }
     return undefined;
+  }
+
+  /** Gives a request the names `taken`, with their tokens, and the values that etcd has answered. */
+  async #takePlaces(request: LocalRequest, { taken, created, values }: {
+    readonly taken: readonly string[];
+    readonly created: number;
+    readonly values: Outcome["answers"];
+  }): Promise<void> {
+    const texts = taken.map((_name, index) => values[index]?.entries[0]?.value ?? "");
+    // Only the mirror knows whether a writer lives.
+    const mayLive = texts.some((text) => mayBeWritten(parseBlock(text), request));
+    if (mayLive) await this.reached(created, BLOCKER_MS);
+    request.places = request.places.filter(({ name }) => taken.includes(name));
+    request.places.forEach((place, index) => {
+      place.created = place.token = created;
+      place.value = this.#mirror.valueFor(place.name, request, texts[index]);
+    });
   }
 
   /** Handles the answer of etcd that a request got its locks at a revision. */

@@ -494,7 +494,7 @@ export class Mirror {
   }
 }
 
-/** Whether the writer of an open value may live beside a lock. Beside one that excludes writers it is dead. */
+/** Whether a value is open and its writer may live: not beside a lock that excludes writers. */
 export function mayBeWritten(block: BlockValue | undefined, { mode }: { readonly mode: Mode }): boolean {
   return block?.open !== undefined && compatible(mode, "PW");
 }

@@ -7,7 +7,7 @@ import { Timers } from "../../../../server/base/deadlines.ts";
 import fc from "fast-check";
 // Watches of sessions that come, go and are resumed. The clock is a number.
 import { deepEqual, equal, ok } from "node:assert/strict";
-import { OPEN_ACCESS } from "../../../../server/session/access.ts";
+import { type Access, OPEN_ACCESS } from "../../../../server/session/access.ts";
 import {
   CATCH_UP_INTERVAL_MS,
   UNTOLD_MAX,
@@ -24,6 +24,7 @@ const B = "b" as SessionId;
 /** Watches that keep what they told, in words. */
 class Bench {
   readonly unsent = new Map<SessionId, number>();
+  readonly accesses = new Map<SessionId, Pick<Access, "keyId" | "allows">>();
   readonly said: string[] = [];
   readonly listens: boolean[] = [];
   readonly timers = new Timers();
@@ -35,7 +36,7 @@ class Bench {
       limits: { watchesPerSessionMax, outputBytesMax: OUTPUT_BYTES_MAX },
       tell: (effect) => effect.type !== "yield" && this.said.push(inWords(effect)),
       unsentBytes: (session) => this.unsent.get(session) ?? 0,
-      mayHear: () => true,
+      accessOf: (session) => this.accesses.get(session) ?? OPEN_ACCESS,
       tellOfWaiters: () => {},
       listen: (isWanted) => this.listens.push(isWanted),
     });
@@ -263,6 +264,28 @@ Deno.test("[P-62] Watches keeps no more than so much for those who are still to 
   timers.run(timers.nextMs());
   deepEqual(bench.take(), ["a1 #1 resync", "a2 #1 resync"]);
   watches.checkInvariants();
+});
+
+Deno.test("[P-87] [P-82] an event that is dropped costs one check for all watches of an access key", () => {
+  const bench = new Bench();
+  const { watches, timers } = bench;
+  let checks = 0;
+  const begin = (session: string) => {
+    const allows = (_right: string, name: string) => ++checks > 0 && name.startsWith("eve/");
+    bench.accesses.set(session as SessionId, { keyId: "eve", allows });
+    watches.begin(session as SessionId, 1, "");
+  };
+  for (let index = 0; index < 20; index++) begin(`s${index}`);
+  for (let count = 0; count < UNTOLD_MAX + 100; count++) watches.happened(happening("secret"), 0);
+  equal(checks, 100);
+  begin("late");
+  watches.end("s0" as SessionId, 1);
+  bench.take();
+  watches.happened(happening("eve/a"), 0);
+  while (timers.nextMs() !== Infinity) timers.run(timers.nextMs());
+  watches.checkInvariants();
+  const resyncs = bench.take();
+  deepEqual([resyncs.length, resyncs.at(0), resyncs.at(-1)], [20, "s11 #1 resync", "late1 #1 resync"]);
 });
 
 Deno.test("Watches keeps its lists straight, and every sequence without a gap", () => {

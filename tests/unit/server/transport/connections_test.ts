@@ -71,6 +71,16 @@ function setUp(log: Log = SILENT_LOG): {
   return { clock, connection, conversation, connections, timers, told };
 }
 
+Deno.test("[P-60] Connections cuts strangers that do not read before a client, whatever their addresses", () => {
+  const { connections } = setUp();
+  const cut: string[] = [];
+  const at = (peer: string) => ({ peer, cut: () => void cut.push(peer) });
+  connections.setUnsent(at("192.0.2.1"), 30_000, "ana");
+  for (const host of [2, 3, 4, 5]) connections.setUnsent(at(`192.0.2.${host}`), 20_000 + host);
+  connections.turn(() => {});
+  deepEqual(cut, ["192.0.2.5", "192.0.2.4"]);
+});
+
 Deno.test("[T-5] Connections gives a stranger the time of a hello, whatever is sent to it", () => {
   const { timers, clock, connection, connections, told } = setUp();
   clock.ms = 1_100;
