@@ -1,6 +1,6 @@
 // Value blocks, verify, and holders at other daemons, over both transports, against real daemons.
 import { deepEqual, equal, match } from "node:assert/strict";
-import { startDaemon } from "../support/daemon.ts";
+import { startDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 import { connectRaw } from "../support/raw_peer.ts";
 import { rule } from "../support/stage.ts";
@@ -129,3 +129,44 @@ rule(
     equal(JSON.stringify(error).includes("gone"), false, error.message);
   },
 );
+
+/** What is said together with a bye, and what the next client then finds. */
+const LAST_WORDS = {
+  "work that is done": [{ every: 3_600_000 }, [{ op: "set", lock: 2, done: true }, {
+    op: "release",
+    lock: 2,
+  }], "DONE"],
+  "a value that a conversion closes": [{}, [{ op: "set", lock: 2, value: "v" }, {
+    op: "convert",
+    lock: 2,
+    mode: "PR",
+  }], "valid"],
+  "a name that stays taken": [{ mode: "NL" }, [{ op: "acquire", name: "a", atLeast: 60_000 }], "BUSY"],
+} as const;
+
+for (const store of ["a directory", "etcd"]) {
+  for (const [what, [terms, requests, found]] of Object.entries(LAST_WORDS)) {
+    Deno.test(`[P-15] [P-30] a bye drops no request that was sent before it: ${what} (${store})`, async () => {
+      using directory = temporaryDirectory();
+      await using daemon = await (store === "etcd" ? startOnEtcd({}) : startDaemon(directory.path));
+      await using first = await connectRaw(daemon, "tcp");
+      await using next = await connectRaw(daemon, "tcp");
+      await first.ask({ id: 2, op: "acquire", name: "a", ...terms });
+      const last = [...requests, { op: "bye" }].map((request, index) => ({ id: 3 + index, ...request }));
+      await first.say(last.map((request) => JSON.stringify(request)).join("\n"));
+      for (const { id } of last) {
+        const answer = await first.hear();
+        deepEqual([answer?.id, answer?.ok], [id, true]);
+      }
+      const { error, value } = await next.ask({
+        id: 2,
+        op: "acquire",
+        name: "a",
+        ...terms,
+        mode: "EX",
+        wait: 0,
+      });
+      equal(error?.code ?? (value.valid ? "valid" : "invalid"), found);
+    });
+  }
+}

@@ -2,18 +2,15 @@
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { type Client, connect } from "../../client/mod.ts";
 import { EtcdStore } from "../../server/store/etcd/etcd_store.ts";
-import type { StoreEffect } from "../../server/store/store.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
 import {
   type DaemonProcess,
-  startDaemon,
   startDaemonProcess,
-  type StartedDaemon,
+  startOnEtcd,
   temporaryDirectory,
 } from "../support/daemon.ts";
 import { openSockets, socketsBackTo } from "../support/descriptors.ts";
 import { eventually, within } from "../support/eventually.ts";
-import { FakeEtcd } from "../support/fake_etcd.ts";
 import { connectRaw, TRANSPORTS } from "../support/raw_peer.ts";
 import { OPCODE, RawWebSocket, webSocketBytes } from "../support/raw_web_socket.ts";
 
@@ -46,28 +43,6 @@ const DEAF_PEERS: Readonly<Record<string, (daemon: DaemonProcess) => Promise<Dea
     };
   },
 };
-
-/** Starts a daemon on a cluster in memory; `onEffect` hears what its store says. */
-function startOnEtcd(
-  { flags = [], Store = EtcdStore, onEffect = () => {} }: {
-    readonly flags?: readonly string[];
-    readonly Store?: typeof EtcdStore;
-    readonly onEffect?: (effect: StoreEffect) => void;
-  },
-): Promise<StartedDaemon> {
-  const etcd = new FakeEtcd();
-  return startDaemon("", ["--etcd", "http://127.0.0.1:1", ...flags], {
-    openEtcdStore: (_config, { effects, ...parts }) => {
-      const times = { leaseMs: 10_000, callMs: 2_000, restMs: 1 };
-      const host = { clock: "host", zeroMs: 0 };
-      const emit = (effect: StoreEffect) => {
-        onEffect(effect);
-        effects(effect);
-      };
-      return new Store({ ...parts, emit, times, host, calls: etcd.calls(), prefix: "t/", run: "run" });
-    },
-  });
-}
 
 async function writeAll(socket: Deno.TcpConn, bytes: Uint8Array): Promise<void> {
   for (let sent = 0; sent < bytes.length;) sent += await socket.write(bytes.subarray(sent));
@@ -411,19 +386,4 @@ Deno.test("[P-61] connections that are over leave nothing behind, whether their 
     }
   }
   await socketsBackTo(before, daemon.pid);
-});
-
-Deno.test("[P-15] [P-30] a bye on etcd drops no request that was sent before it", async () => {
-  await using daemon = await startOnEtcd({});
-  await using first = await connectRaw(daemon, "tcp");
-  await using next = await connectRaw(daemon, "tcp");
-  const work = { id: 2, op: "acquire", name: "nightly", every: 3_600_000 };
-  await first.ask(work);
-  const last = [{ op: "set", lock: 2, done: true }, { op: "release", lock: 2 }, { op: "bye" }];
-  await first.say(last.map((request, index) => JSON.stringify({ id: 3 + index, ...request })).join("\n"));
-  for (const id of [3, 4, 5]) {
-    const answer = await first.hear();
-    deepEqual([answer?.id, answer?.ok], [id, true]);
-  }
-  equal((await next.ask(work)).error?.code, "DONE");
 });

@@ -11,7 +11,10 @@ import { Daemon, type DaemonOptions } from "../../server/daemon.ts";
 import { openEtcdStore } from "../../server/store/etcd/open_store.ts";
 import { createApp } from "../../server/http/routes.ts";
 import type { History } from "../../server/observe/history.ts";
+import { EtcdStore } from "../../server/store/etcd/etcd_store.ts";
+import type { StoreEffect } from "../../server/store/store.ts";
 import { eventually } from "./eventually.ts";
+import { FakeEtcd } from "./fake_etcd.ts";
 import { BOUND } from "./tools.ts";
 
 const MAIN = new URL("../../server/main.ts", import.meta.url).pathname;
@@ -72,6 +75,28 @@ export async function startDaemon(
     ...place(tcp?.port ?? 0, http?.port ?? 0),
     [Symbol.asyncDispose]: () => daemon.stop(),
   };
+}
+
+/** Starts a daemon on a cluster in memory; `onEffect` hears what its store says. */
+export function startOnEtcd(
+  { flags = [], etcd = new FakeEtcd(), Store = EtcdStore, onEffect = () => {} }: {
+    readonly flags?: readonly string[];
+    readonly etcd?: FakeEtcd;
+    readonly Store?: typeof EtcdStore;
+    readonly onEffect?: (effect: StoreEffect) => void;
+  },
+): Promise<StartedDaemon> {
+  return startDaemon("", ["--etcd", "http://127.0.0.1:1", ...flags], {
+    openEtcdStore: (_config, { effects, ...parts }) => {
+      const times = { leaseMs: 10_000, callMs: 2_000, restMs: 1 };
+      const host = { clock: "host", zeroMs: 0 };
+      const emit = (effect: StoreEffect) => {
+        onEffect(effect);
+        effects(effect);
+      };
+      return new Store({ ...parts, emit, times, host, calls: etcd.calls(), prefix: "t/", run: "run" });
+    },
+  });
 }
 
 /** A daemon as a process of its own. */

@@ -316,12 +316,16 @@ export class EtcdStore implements Store {
    * free, but others are; and when the answer was lost, once the mirror shows that it was not carried out.
    */
   async #askForAny(request: LocalRequest): Promise<void> {
-    const { names, enough, key } = request;
+    const { session, wanted, names, enough, key } = request;
     let revision = this.#sessions.writtenRevision;
     while (request.state === "asking") {
-      await this.reached(revision);
+      // Also when its client was refused meanwhile: only the mirror shows what has to be taken back.
+      while (!await this.reached(revision)) if (this.#work.isClosed || session.stage === "over") return;
       const known = this.#mirror.requests.get(key);
       if (known) return this.#waits(request, this.#mirror.waitOf(known)?.created ?? 0, revision);
+      // The transaction has only some of the names.
+      const slotted = wanted.slots ? undefined : refuseSlots(this.#mirror.resources, wanted, () => true);
+      if (slotted) return this.#refuse(request, refused(wanted, slotted.code, slotted.message));
       const free = this.#freeNames(request);
       const others = names.filter((name) => !free.includes(name));
       const chosen = [...free, ...others].slice(0, enough);
@@ -381,11 +385,11 @@ export class EtcdStore implements Store {
       if (waits !== undefined) return void this.#waits(request, waits, revision);
       if (!isTry && !queued) return await this.#ask(request, taken, { onlyWaits: true });
       if (hasChoice || !this.#blocked(request, "BUSY").blockedBy?.length) {
-        await this.reached(revision, BLOCKER_MS);
+        // The mirror never reaches a revision that another program has written.
+        if (!await this.reached(revision, BLOCKER_MS) && hasChoice) await this.#catchUp(session.id);
       }
       const others = refuseSlots(this.#mirror.resources, wanted, () => true);
       if (others) return void this.#refuse(request, refused(wanted, others.code, others.message));
-      // The mirror never reaches a revision that another program has written.
       const isFree = hasChoice && !request.isLeaving && this.#freeNames(request).length >= taken.length;
       if (isFree) return this.#mirror.revision;
       if (limit) return void this.#refuse(request, refused(wanted, limit.code, limit.message));
@@ -758,6 +762,8 @@ export class EtcdStore implements Store {
       const { request: { session: { id }, places }, mode } = place;
       const { paths, slots } = place.request.wanted;
       const key = requestId(id, place.request.id, slots);
+      // A lock of several slots is met at each of them.
+      if (place.request.state === "ended" || tried.get(key)?.isDone) continue;
       const attempt = { party: partyOf(place, this.#epochMs), isDone: false };
       tried.set(key, attempt);
       const created = places.map((each) => {
@@ -851,7 +857,7 @@ export class EtcdStore implements Store {
         key,
         mode,
         isWeaker,
-        mayPass: !mayCloseCircle(lock, { isTry }),
+        mayPass: !mayCloseCircle(lock, isTry ? 0 : waitMs),
         value: this.#valueOf(lock, isWeaker ? place.token : undefined),
         // A holder that may no longer write closes its value.
         block: openValue !== undefined && !covers(mode, "PW") ? { text: openValue, valid: true } : undefined,
@@ -1406,6 +1412,8 @@ export class EtcdStore implements Store {
    * with a connection to etcd. Without one its locks are lost, and its waiting requests keep their places.
    */
   #suspended(session: EtcdSession): void {
+    // Its client will not resume it.
+    if (session.end) return session.end();
     if (session.terms.graceMs > 0) {
       const message = "etcd did not answer in time; the session may go on at another daemon";
       this.leaveSession(session.id);
@@ -1490,21 +1498,31 @@ export class EtcdStore implements Store {
     if (request?.state !== "asking" || request.isAnswered) return false;
     const { session, pending, wanted: { atLeastMs, everyMs } } = request;
     if (atLeastMs === undefined && everyMs === undefined) return false;
-    return this.#deferUntil(session, pending, carryOut);
+    return this.#deferUntil(session, [pending, this.#work.pause(ANSWER_MS)], carryOut);
   }
 
   deferEnd(id: SessionId, end: () => void): boolean {
     const session = this.#sessions.all.get(id);
-    if (!session || session.unanswered.size === 0) return false;
-    return this.#deferUntil(session, (session.backlog ??= Promise.withResolvers<void>()).promise, end);
+    if (!session || session.stage === "local") return false;
+    const backlog = session.unanswered.size > 0
+      ? session.backlog ??= Promise.withResolvers<void>()
+      : undefined;
+    session.end = () => {
+      session.end = undefined;
+      end();
+    };
+    const done = Promise.all([session.pending, backlog?.promise]);
+    return this.#deferUntil(session, [done, this.#work.pause(TRY_ANSWER_MS)], () => session.end?.());
   }
 
-  #deferUntil(session: EtcdSession, done: Promise<void>, carryOut: () => void): true {
-    const decided = Promise.race([done, this.#work.pause(ANSWER_MS)]);
-    session.deferred = this.#work.run(decided.then(() => {
-      session.deferred = undefined;
-      carryOut();
-    }));
+  /** Calls `carryOut` after the first of `events`. Nothing more is read from the session before. */
+  #deferUntil(session: EtcdSession, events: readonly Promise<unknown>[], carryOut: () => void): true {
+    session.deferred = this.#work.run(
+      Promise.race(events).then(() => {
+        session.deferred = undefined;
+        carryOut();
+      }),
+    );
     return true;
   }
 
@@ -1885,7 +1903,11 @@ export class EtcdStore implements Store {
     this.#promotions++;
     try {
       const outcome = await this.#sessions.decide(session, (guard) => {
-        return this.#transactions.promote(guard, promotion, this.#moment);
+        const { converts, key } = promotion;
+        const lock = converts && session.requests.get(splitId(key).request);
+        // Renewals may follow each other faster than the mirror hears of them.
+        const present = lock && { ...this.#present(lock), converts: { ...converts, modified: undefined } };
+        return this.#transactions.promote(guard, { ...promotion, ...present }, this.#moment);
       });
       // Until the mirror has the change, the wait is still the first one there.
       if (outcome?.succeeded) await this.reached(outcome.revision);

@@ -189,6 +189,7 @@ export class Mirror {
     const entry = isConversion ? this.known("h", place) : wait;
     const value = parseRequest(entry?.value);
     if (!wait || !entry || !value) return undefined;
+    const { created, modified } = entry;
     const places = isConversion
       ? [place]
       : waiter.enough === waiter.places.length
@@ -202,7 +203,7 @@ export class Mirror {
       names: places.map(({ resource }) => resource.name),
       paths: value.paths,
       created: wait.created,
-      ...(isConversion ? { converts: { from: place.mode, created: entry.created, key: wait.key } } : {}),
+      ...(isConversion ? { converts: { from: place.mode, created, modified, key: wait.key } } : {}),
     };
   }
 
@@ -278,8 +279,18 @@ export class Mirror {
     // Ends are applied first, since they make room for new locks.
     const begins = ([, { holds, waits }]: [string, Fate]) => Number(holds.length + waits.length > 0);
     const fates = [...step.fates].sort((one, other) => begins(one) - begins(other));
-    for (const [id, fate] of fates) this.#applyFate(id, fate, step);
-    for (const known of step.conversions) this.#beginConversion(known, step);
+    const waits = step.conversions.map((known) => ({
+      known,
+      begin: () => this.#beginConversion(known, step),
+    }));
+    for (const [id, fate] of fates) {
+      const [known] = fate.waits;
+      if (known) waits.push({ known, begin: () => this.#applyFate(id, fate, step) });
+      else this.#applyFate(id, fate, step);
+    }
+    // Also those of a list in the order in which they began: the last one of a circle is its victim.
+    waits.sort((one, other) => one.known.entry.created - other.known.entry.created);
+    for (const { begin } of waits) begin();
     for (const id of step.sessionsGone) {
       this.sessions.delete(id);
       step.events.push({ what: "session-gone", id });

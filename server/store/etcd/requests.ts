@@ -252,15 +252,18 @@ export function findConversion(session: EtcdSession, request: number): LocalConv
   return undefined;
 }
 
+/** A conversion with a shorter wait, in milliseconds, may not have the time to wait in etcd first. */
+const CHECKED_WAIT_MS_MIN = 1_000;
+
 /**
  * Whether a conversion that passes waiting requests might close a circle with another wait of its owner. It
- * then has to wait in etcd first, since daemons search for circles when a wait begins. A try cannot wait, so
- * it is held back only by waits that the owner has now.
+ * then has to wait in etcd first, since daemons search for circles when a wait begins. One with a short wait
+ * is held back only by waits that the owner has now, not by those that may overtake it on the way.
  */
-export function mayCloseCircle(lock: LocalRequest, { isTry }: { readonly isTry: boolean }): boolean {
+export function mayCloseCircle(lock: LocalRequest, waitMs: number): boolean {
   const { session, wanted: { owner } } = lock;
   if (owner === undefined) return false;
-  return !isTry || session.requests.values().some((other) => {
+  return waitMs >= CHECKED_WAIT_MS_MIN || session.requests.values().some((other) => {
     return other !== lock && other.wanted.owner === owner && (other.state !== "held" || other.conversion);
   });
 }

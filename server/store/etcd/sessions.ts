@@ -93,6 +93,8 @@ export class EtcdSession {
   backlog: PromiseWithResolvers<void> | undefined;
   /** Resolves when a command that waits for the grant of its lock is carried out: no more is read before. */
   deferred: Promise<void> | undefined;
+  /** Ends it as its client has asked; set while that waits for earlier commands. */
+  end: (() => void) | undefined;
   /** Those of its waits that are being granted. */
   readonly promoting = new Set<string>();
   /** Counts its conversions within an epoch. */

@@ -54,7 +54,13 @@ export interface Promotion extends NamedRequest {
   /** The revision at which the wait began. */
   readonly created: number;
   /** For a conversion: the mode and revision of the lock, and the key of the wait. */
-  readonly converts?: { readonly from: Mode; readonly created: number; readonly key: string };
+  readonly converts?: {
+    readonly from: Mode;
+    readonly created: number;
+    /** The revision of `value`, which a renewal changes; undefined when that is the newest for certain. */
+    readonly modified: number | undefined;
+    readonly key: string;
+  };
 }
 
 /** Builds transactions for the keys of one layout. */
@@ -301,7 +307,7 @@ export class Transactions {
     const hold = this.#layout.request("h", name, converts.from, key);
     return [
       since(converts.key, created),
-      since(hold, converts.created),
+      converts.modified === undefined ? since(hold, converts.created) : unchanged(hold, converts.modified),
       ...this.#layout.free("h", name, mode, [...leaving, hold]),
     ];
   }

@@ -10,12 +10,13 @@ import type { Acquire } from "../../../../../server/lock/commands.ts";
 import { slotNames } from "../../../../../server/lock/slots.ts";
 import { remove } from "../../../../../server/store/etcd/calls.ts";
 import type { SessionId, StoreEffect } from "../../../../../server/store/store.ts";
-import { eventually } from "../../../../support/eventually.ts";
+import { eventually, NEVER_MS } from "../../../../support/eventually.ts";
 import { breathe, pass, said, turnsPass } from "../../../../support/stage_steps.ts";
 import { playOnStores } from "../../../../support/store_scenario.ts";
 import { FakeEtcdStage } from "../../../../support/store_stage.ts";
 
 const [A, B] = ["a", "b"] as [SessionId, SessionId];
+const TRY_SLOT = { names: slotNames("x", 2), slots: 2, take: 1, waitMs: 0 };
 
 /** A stage whose watches are held back after a scenario. Its commands resolve to what was said. */
 class LateStage extends FakeEtcdStage {
@@ -50,6 +51,14 @@ class LateStage extends FakeEtcdStage {
   loseAnswer(): void {
     let count = 0;
     this.etcd.fate = () => count++ === 0 ? "answer-lost" : "fine";
+  }
+
+  /** Sets how long the daemons wait for their watches, in milliseconds of real time. */
+  setPatience(ms: number): void {
+    for (const store of this.stores) {
+      const reached = store.reached.bind(store);
+      store.reached = (revision) => reached(revision, ms);
+    }
   }
 
   /** Tells only the daemon of one session of all that has happened. */
@@ -201,11 +210,10 @@ Deno.test("[P-44] EtcdStore tells of a break whose holder has left at once, as t
 
 Deno.test("[P-104] EtcdStore refuses no try for a slot while one is free", async () => {
   await using stage = await LateStage.after("a 1 EX z -> +a1\nb 1 EX y -> +b1");
-  const slot = { names: slotNames("x", 2), slots: 2, take: 1, waitMs: 0 };
-  deepEqual(await stage.acquire(B, 2, slot), ["granted b2"]);
+  deepEqual(await stage.acquire(B, 2, TRY_SLOT), ["granted b2"]);
   // The revision of the answer is one of which no watch tells.
   stage.etcd.transact({ when: [], then: [{ do: "put", key: "other", value: "" }], otherwise: [] });
-  deepEqual(await stage.acquire(A, 2, slot), []);
+  deepEqual(await stage.acquire(A, 2, TRY_SLOT), []);
   stage.etcd.tell();
   await stage.until("granted a2");
 });
@@ -244,10 +252,80 @@ Deno.test("[P-59] EtcdStore calls a value valid as long as its writer lives, and
     stage.home(B).setValue({ session: B, request: 3, lock: isDead ? 1 : 2, value: "half" }, 0);
     await stage.until("value-set b3");
     if (isDead) await stage.home(B).endSession(B, 0);
+    stage.setPatience(NEVER_MS);
     stage.home(A).acquire({ session: A, request: 2, names: ["x"], mode, waitMs: 0 }, 0);
     await turnsPass(10);
     await stage.catchUp();
     ok(stage.last?.type === "granted");
     deepEqual(stage.last.fenced[0].value, { text: "half", valid: !isDead }, mode);
   }
+});
+
+Deno.test("[I-9] EtcdStore finds the same victim of a circle in a list of all keys as by events", async () => {
+  await using stage = await LateStage.after(`
+    a 1 PR x owner o -> +a1
+    b 1 PR x owner o -> +b1
+    a 2 EX y owner o -> +a2`);
+  deepEqual(await stage.convert(A, 3, "EX"), []);
+  deepEqual(await stage.acquire(B, 2, { names: ["y"], owner: "o" }), []);
+  stage.tellOnly(A);
+  stage.etcd.cut();
+  stage.etcd.compact();
+  await stage.until("refused b2 DEADLOCK");
+});
+
+Deno.test("[I-4] EtcdStore leaves no slot to a request that was refused while its answer was lost and its watch silent", async () => {
+  await using stage = await LateStage.after("a 1 EX z -> +a1");
+  stage.setPatience(1);
+  stage.loseAnswer();
+  stage.home(A).acquire({ session: A, request: 2, mode: "EX", ...TRY_SLOT }, 0);
+  await turnsPass(4);
+  stage.home(A).cancel(A, 3, 2, 0);
+  await pass(stage, 1_000);
+  ok(said(stage).includes("refused a2 CANCELLED"));
+  await stage.catchUp();
+  deepEqual(stage.etcd.keys("t/h/x"), []);
+});
+
+Deno.test("[P-104] EtcdStore grants a try the slot whose release it has not heard of", async () => {
+  await using stage = await LateStage.after("a 1 EX z -> +a1\nb 1 EX y -> +b1");
+  for (const request of [2, 3]) {
+    deepEqual(await stage.acquire(B, request, TRY_SLOT), [`granted b${request}`]);
+    stage.etcd.tell();
+  }
+  await stage.release(B, 3);
+  const { revision } = stage.etcd;
+  deepEqual(await stage.acquire(A, 2, TRY_SLOT), []);
+  await eventually(
+    "it has the watch catch up",
+    () => stage.etcd.revision > revision || stage.effects.length > 0,
+  );
+  deepEqual(await stage.catchUp(), ["granted a2"]);
+});
+
+Deno.test("[P-44] EtcdStore breaks a lock of several slots once", async () => {
+  await using stage = await LateStage.after("a 1 EX z -> +a1\nb 1 EX y -> +b1");
+  await stage.acquire(A, 2, { ...TRY_SLOT, names: slotNames("x", 3), slots: 3, take: 3 });
+  await stage.catchUp();
+  const before = stage.etcd.transactions;
+  await stage.break(B);
+  // Two of them have the watch catch up.
+  equal(stage.etcd.transactions - before, 3);
+  deepEqual(stage.etcd.keys("t/n/").map((key) => stage.etcd.entries.get(key)!.lease > 0), [true]);
+});
+
+Deno.test("[P-39] EtcdStore converts at once what has a short wait and an owner that waits for nothing", async () => {
+  await using stage = await LateStage.after("a 1 PR owner o -> +a1\nb 1 EX ->");
+  stage.home(A).convert({ session: A, request: 2, lock: 1, mode: "EX", waitMs: 100 }, 0);
+  await stage.until("converted a2");
+});
+
+Deno.test("[P-43] EtcdStore keeps a renewal of which the daemon that grants the conversion has not heard", async () => {
+  await using stage = await LateStage.after("a 1 PR ttl 1500 -> +a1\nb 1 PR -> +b1\na conv 1 EX as 2 ->");
+  stage.home(A).renew({ session: A, request: 3, lock: 1, ttlMs: 60_000 }, 0);
+  await stage.until("renewed a3");
+  const heard = await stage.release(B, 1);
+  deepEqual([...heard, ...await stage.catchUp()], ["released b90", "converted a2"]);
+  const values = stage.etcd.keys("t/h/x").map((key) => JSON.parse(stage.etcd.entries.get(key)!.value));
+  deepEqual(values.map(({ ttlMs }) => ttlMs), [60_000]);
 });

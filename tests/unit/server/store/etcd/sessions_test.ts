@@ -399,3 +399,18 @@ Deno.test("[P-29] EtcdStore refuses the wait that is one too many, not those bef
   deepEqual(said(stage), ["refused a3 LIMIT", "refused a4 LIMIT", "refused a5 LIMIT"]);
   await playOnStores(stage, "b off 1 -> =b1, +a2");
 });
+
+Deno.test("[P-15] EtcdStore ends a session whose bye waits, rather than leave it to other daemons", async () => {
+  await using stage = new FakeEtcdStage();
+  const [store, session] = [stage.stores[0]!, "a" as SessionId];
+  store.openSession(session, undefined, 0, { graceMs: 30_000, digest: "d1" });
+  stage.move("a", store);
+  await playOnStores(stage, "a 1 EX -> +a1");
+  stage.etcd.isDown = true;
+  store.renew({ session, request: 2, lock: 1, ttlMs: undefined });
+  ok(store.deferEnd(session, () => void store.endSession(session)));
+  store.checkSession(session, Infinity);
+  stage.etcd.isDown = false;
+  await stage.settle();
+  deepEqual(stage.etcd.keys("t/h/"), []);
+});
