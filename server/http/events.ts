@@ -169,6 +169,8 @@ class EventStream implements SessionListener {
     outgoing: ServerResponse,
     { access, seq }: { readonly access: Access; readonly seq: number | undefined },
   ): void {
+    // No limit would count what waits for it, however often the stream is resumed.
+    if (this.#reader?.outgoing.writableNeedDrain) this.#reader.outgoing.destroy();
     this.#stopTelling();
     const { sessions, turn } = this.#parts;
     // Earlier events must go into the replay buffer first.
@@ -285,10 +287,8 @@ class Reader {
     this.#backlogBytes += Buffer.byteLength(text);
   }
 
-  /** Ends the answer. A connection that is behind is cut: no limit would count what waits for it. */
   end(): void {
-    if (this.#backlog.length > 0) this.outgoing.destroy();
-    else this.outgoing.end();
+    this.outgoing.end(this.#backlog.join(""));
   }
 }
 

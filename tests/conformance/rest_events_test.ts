@@ -320,6 +320,22 @@ testRest(
   },
 );
 
+testRest(
+  "[H-18] a stream ends with all its events, also when many come with its end",
+  async (peer, daemon) => {
+    await using native = await connectRaw(daemon, "tcp");
+    for (let id = 2; id <= 102; id++) await native.say({ id, op: "acquire", name: "a", labels: LABELS });
+    await native.ask({ id: 103, op: "ping" });
+    await using events = await openEvents(peer);
+    const drained = daemon.daemon.drain();
+    await native.ask({ id: 104, op: "bye" });
+    await drained;
+    let count = 0;
+    while (await events.happening() !== "draining") count++;
+    ok(count >= 100, `${count} events`);
+  },
+);
+
 testRest("[H-20] of streams, those that nobody reads make room for one that is read", async (peer) => {
   let last = "";
   {

@@ -466,7 +466,8 @@ export class Journals implements SessionJournals {
       if (fd < 0) return;
       this.#calls.close(fd);
     }
-    this.#calls.unlink(path);
+    // Its daemon may have died while it wrote the next one.
+    for (const each of [path + NEW, path]) this.#calls.unlink(each);
   }
 
   #endedPath({ run, slot }: Run): string {

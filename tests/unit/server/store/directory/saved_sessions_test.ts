@@ -1020,6 +1020,11 @@ Deno.test("[I-18] [P-86] a long journal is written anew in steps, and is true af
     const locksOf = (session: string) => other.store.holdingsOf(session as SessionId).locks;
     deepEqual(new Set(locksOf("g").map(({ lock }) => lock)), held);
     equal(locksOf("idle").length, steps);
+    // Its own journal is long by now, too.
+    bench.pass(10);
+    bench.nowMs += 3_600_000;
+    other.adopt("nobody");
+    equal(journals(bench).length, 1, "nothing is left of the first daemon");
   }
 });
 
