@@ -193,6 +193,11 @@ export class EtcdMember {
  */
 const PORTS_FROM = 12_000;
 const PORT_PAIRS = 10_000;
+/**
+ * The variable with the ports that this run has given out, also those at which nothing listens yet. Test
+ * files that run in parallel share the environment, and nothing else.
+ */
+const GIVEN_PORTS = "PORTS_OF_TESTS";
 
 /** Ports of this machine that nobody uses. */
 export function freePorts(count: number): number[] {
@@ -205,6 +210,9 @@ export function freePairs(count: number): number[] {
   const ports: number[] = [];
   while (ports.length < count) {
     const port = PORTS_FROM + 2 * Math.floor(Math.random() * PORT_PAIRS);
+    const given = Deno.env.get(GIVEN_PORTS) ?? "";
+    if (given.includes(` ${port}`)) continue;
+    Deno.env.set(GIVEN_PORTS, `${given} ${port}`);
     try {
       for (const each of [port, port + 1]) listeners.push(Deno.listen({ hostname: "127.0.0.1", port: each }));
       ports.push(port);
