@@ -30,8 +30,6 @@ export function terraformRoutes(parts: HttpParts, locks: HttpLocks): Routes {
         throw badRequest("Cannot read field ID: want 1 to 64 printable ASCII characters");
       }
       const name = nameOf(request);
-      const at = typeof Who === "string" ? Who.lastIndexOf("@") : -1;
-      const [user, host] = at < 0 ? [Who, request.peer] : [`${Who}`.slice(0, at), `${Who}`.slice(at + 1)];
       const asked = readRestAcquire({
         ttl: STATE_TTL_MS_DEFAULT,
         ...request.queryFields("ttl", "wait"),
@@ -39,7 +37,7 @@ export function terraformRoutes(parts: HttpParts, locks: HttpLocks): Routes {
         mode: "EX",
         reason,
         labels: { Version },
-        client: { name: user, host },
+        client: { host: request.peer, ...clientOf(Who) },
       }, limits.httpWaitMsMax);
       const asker = { caller, profile: undefined, signal: request.signal };
       const key = replayKeyOf(name, ID);
@@ -101,6 +99,13 @@ function lockInfoOf(holder: Party | undefined): Readonly<Record<string, string>>
     Version: labels?.Version ?? "",
     Created: new Date(since).toISOString(),
   };
+}
+
+/** Splits `user@host`. Anything else is taken for the name, and checked as that. */
+function clientOf(who: unknown): { readonly name: unknown; readonly host?: string } {
+  if (typeof who !== "string" || !who.includes("@")) return { name: who };
+  const at = who.lastIndexOf("@");
+  return { name: who.slice(0, at), host: who.slice(at + 1) };
 }
 
 function nameOf({ params }: HttpRequest): string {
