@@ -102,6 +102,8 @@ const MANY_HOLDERS = 100;
 const MANY_NAMES = 256;
 /** When at least this many conversions, and waits for several names, are at a name, it is searched rarely. */
 const LONG_QUEUE = 64;
+/** Number of promotions that a turn does however late it is: the machine may have held it up. */
+const PROMOTED_MIN = 4;
 
 /** The lock table. */
 export class LockTable {
@@ -133,6 +135,8 @@ export class LockTable {
   readonly #used: Shares;
   /** How many slots are in use of each name that has any but the first. */
   readonly #slotted = new Map<string, number>();
+  /** The number of promotions in the present turn, and the time of that turn. */
+  readonly #promoted = { count: 0, now: -1 };
   #arrivals = 0;
 
   constructor({ claims, effects, timers, limits, epochMs }: LockTableOptions) {
@@ -869,7 +873,10 @@ export class LockTable {
    * release may grant thousands. Until then they block new requests as before.
    */
   #isPromotedLater({ name }: Resource, now: number): boolean {
-    if (!this.#timers.isLate(now)) return false;
+    const promoted = this.#promoted;
+    promoted.count = promoted.now === now ? promoted.count + 1 : 1;
+    promoted.now = now;
+    if (!this.#timers.isLate(now) || promoted.count <= PROMOTED_MIN) return false;
     this.#searched.set(name, true);
     this.#timers.set(this.#nextSearch, now);
     return true;

@@ -354,6 +354,19 @@ for (const [what, wait] of Object.entries(CROWDS)) {
   });
 }
 
+Deno.test("LockTable hands a lock on within its release, even if the machine has held that turn up", () => {
+  const bench = new LockBench();
+  bench.open("s");
+  for (let id = 1; id <= 20; id++) bench.acquire("s", id, "EX", { owner: `o${id}` });
+  bench.runningMs = () => bench.now + 50;
+  for (let id = 1; id < 20; id++) {
+    bench.now++;
+    bench.effects = [];
+    bench.release("s", id);
+    deepEqual(bench.effects.map(({ type }) => type), ["released", "granted"]);
+  }
+});
+
 Deno.test("[P-32] LockTable passes over waiters of several names once, not for each grant behind them", () => {
   const bench = new LockBench();
   bench.open("holder", "s");
