@@ -58,7 +58,7 @@ import type { openEtcdStore } from "./store/etcd/open_store.ts";
 import type { SessionId, Store, StoreEffect } from "./store/store.ts";
 import { joinInProcess } from "./transport/in_process.ts";
 import { checkCredentials, Port, type TlsCredentials } from "./transport/port.ts";
-import { Connections } from "./transport/connections.ts";
+import { Connections, httpClient } from "./transport/connections.ts";
 import { serveTcp } from "./transport/tcp.ts";
 
 /** Longest delay of the daemon's single timer, in milliseconds. */
@@ -153,6 +153,7 @@ export class Daemon {
       limits,
       log: throttled,
       turn: (work) => this.#connections.turn(work),
+      serve: (client, work) => void this.#connections.serve(client, work),
       operation: this.#operation(),
       apiKey: config.apiKey,
       newWord: () => randomText(WORD_BYTES),
@@ -317,9 +318,9 @@ export class Daemon {
   async #answer(id: SessionId, work: () => void): Promise<void> {
     const { listener, transport, access } = this.#opened.sessions.find(id) ?? {};
     if (listener?.answer) return await listener.answer(work);
-    // As for a request over HTTP, which has a share of its own, see `HttpServer`.
-    const account = transport === "http" ? `http ${access?.account}` : access?.account;
-    const client = { workedMs: 0, peer: id, conversation: { introduced: true, account } };
+    const client = access && transport === "http"
+      ? httpClient(access.account)
+      : { workedMs: 0, peer: id, conversation: { introduced: true, account: access?.account } };
     await this.#connections.scheduler.run(client, () => this.#connections.turn(work));
   }
 

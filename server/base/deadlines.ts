@@ -12,6 +12,8 @@ import { assert } from "./assert.ts";
  * all of them.
  */
 const EXPIRED_MAX = 64;
+/** How many steps of such work a turn does however late it is: the machine may have held it up. */
+export const STEPS_MIN = 4;
 /** How long work that can be interrupted may take in one turn, in milliseconds. */
 const WORK_MS = 3;
 
@@ -187,9 +189,10 @@ export class Deadlines<T extends Timed> extends Heap<T> implements Task {
     if (isFirst) this.#timers.set(this, this.nextMs());
   }
 
-  /** Handles the entries that are due, in their order. After very many, the rest waits for the next call. */
+  /** Handles the entries that are due, in their order. After very many, or slow ones, the rest waits. */
   run(now: number): void {
     for (let count = 0; count < EXPIRED_MAX; count++) {
+      if (count >= STEPS_MIN && this.#timers.isLate(now)) break;
       const entry = this.takeDue(now);
       if (!entry) break;
       this.#expire(entry, now);

@@ -412,6 +412,8 @@ class GobReader {
   number(): number {
     const first = this.#bytes[this.at++] ?? NaN;
     if (!(first >= 0x80)) return first;
+    // No such number is valid. One of 128 bytes would be Infinity, which cannot be encoded again.
+    if (first < LONG_NUMBER) return 2 ** 64;
     let value = 0;
     for (let left = 0x100 - first; left > 0; left--) value = value * 0x100 + (this.#bytes[this.at++] ?? NaN);
     return value;

@@ -14,6 +14,7 @@
  *
  * @module
  */
+import { AsyncLocalStorage } from "node:async_hooks";
 import { Buffer } from "node:buffer";
 import { createHash, timingSafeEqual } from "node:crypto";
 import type { HeldLock, ValueBlock } from "../../client/protocol/messages.ts";
@@ -26,6 +27,7 @@ import type { Command, Session, SessionListener } from "../session/session.ts";
 import { adoptSession, type Sessions } from "../session/sessions.ts";
 import type { WatchEffect } from "../session/watches.ts";
 import type { Effect, SessionId } from "../store/store.ts";
+import { type Client, httpClient } from "../transport/connections.ts";
 import { badRequest, Refusal } from "./problem.ts";
 import type { HttpClient, RestAcquire } from "./request.ts";
 
@@ -404,6 +406,8 @@ export interface HttpSessionParts {
    * throw.
    */
   readonly turn: (work: () => void) => void;
+  /** Does the same in the share of the time of a client, at once or later. */
+  readonly serve: (client: Client, work: () => void) => void;
 }
 
 export interface HttpSessionTerms {
@@ -514,18 +518,26 @@ export class HttpSession implements SessionListener {
 
   /**
    * Sends a command with the next id. Resolves to the effect of the wanted type. Throws or rejects with a
-   * {@link Refusal}.
+   * {@link Refusal}. With `read` it resolves to the result of that, which takes its time from the client's
+   * share, too.
    */
-  ask<T extends AnswerType>(wanted: T, question: Question): Promise<EffectOf<T>> {
+  ask<T extends AnswerType, R = EffectOf<T>>(
+    wanted: T,
+    question: Question,
+    read = (effect: EffectOf<T>) => effect as R,
+  ): Promise<R> {
     const session = this.#session;
     if (!session) throw this.ending ?? lockEnded();
     const request = ++this.lastRequest;
-    const { promise, resolve, reject } = Promise.withResolvers<Effect>();
-    this.#asked.set(request, { wanted, resolve, reject });
+    const { promise, resolve, reject } = Promise.withResolvers<R>();
+    this.#asked.set(request, { wanted, resolve: (effect) => resolve(read(effect as EffectOf<T>)), reject });
     // The client may disconnect before the answer.
     promise.catch(() => {});
-    this.#parts.turn(() => session.do({ ...question, id: request } as Command));
-    return promise as Promise<EffectOf<T>>;
+    const isVital = question.op === "renew" || question.op === "release";
+    // Bound, so that it stays in the trace of its request.
+    const work = AsyncLocalStorage.bind(() => this.#session?.do({ ...question, id: request } as Command));
+    this.#parts.serve(httpClient(session.access.account, { isVital }), work);
+    return promise;
   }
 
   /** Whether a request is still unanswered. */
@@ -589,15 +601,14 @@ export class HttpSession implements SessionListener {
 }
 
 /** Sends one command in a session that ends with the answer. Rejects with a {@link Refusal}. */
-export async function askOnce<T extends AnswerType>(
+export async function askOnce<T extends AnswerType, R = EffectOf<T>>(
   parts: HttpSessionParts,
   client: HttpClient,
-  wanted: T,
-  question: Question,
-): Promise<EffectOf<T>> {
+  ...asked: Parameters<typeof HttpSession.prototype.ask<T, R>>
+): Promise<R> {
   const session = new HttpSession(parts, client);
   try {
-    return await session.ask(wanted, question);
+    return await session.ask(...asked);
   } finally {
     session.end();
   }

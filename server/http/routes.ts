@@ -303,24 +303,21 @@ async function convert(
  */
 function nameRoutes(parts: HttpParts): Routes {
   return {
-    "GET /v1/names": async (request) => {
+    "GET /v1/names": (request) => {
       const command = readRest("list", request.queryFields("limit"));
-      const { names, next } = await askOnce(parts, request.client, "listed", command);
-      return json({ names, next });
+      return askOnce(parts, request.client, "listed", command, ({ names, next }) => json({ names, next }));
     },
-    "GET /v1/names/*": async ({ client, params }) => {
-      const described = await askOnce(parts, client, "described", readRest("who", params));
-      const { state, outside, outsideHolder, paths } = described;
-      const { held, heldCount, slots = 1 } = state;
-      // Beyond those that are told there may be others; then it is held in any case.
-      const isHeld = heldCount >= slots &&
-        (heldCount > held.length || held.some(({ mode }) => mode !== "NL"));
-      return json({ ...state, free: outside === null && !isHeld, outside, outsideHolder, paths });
-    },
-    "GET /v1/explain/*": async ({ client, params }) => {
-      const { names } = await askOnce(parts, client, "explained", readRest("explain", params));
-      return json({ names });
-    },
+    "GET /v1/names/*": ({ client, params }) =>
+      askOnce(parts, client, "described", readRest("who", params), (described) => {
+        const { state, outside, outsideHolder, paths } = described;
+        const { held, heldCount, slots = 1 } = state;
+        // Beyond those that are told there may be others; then it is held in any case.
+        const isHeld = heldCount >= slots &&
+          (heldCount > held.length || held.some(({ mode }) => mode !== "NL"));
+        return json({ ...state, free: outside === null && !isHeld, outside, outsideHolder, paths });
+      }),
+    "GET /v1/explain/*": ({ client, params }) =>
+      askOnce(parts, client, "explained", readRest("explain", params), ({ names }) => json({ names })),
     "POST /v1/break": async (request) => {
       const command = readRest("break", await request.bodyFields(parts.limits));
       const { parties } = await askOnce(parts, request.client, "broken", command);

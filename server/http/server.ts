@@ -23,7 +23,7 @@ import {
   type TlsCredentials,
   wrongPortAnswer,
 } from "../transport/port.ts";
-import type { Client, Connections, HttpConnection } from "../transport/connections.ts";
+import { type Client, type Connections, httpClient, type HttpConnection } from "../transport/connections.ts";
 import { acceptWebSocket, upgradeFault } from "../transport/websocket.ts";
 import { problemAnswer } from "./problem.ts";
 import { accessFor, type Answer, HttpRequest, type PageGuard, PREFLIGHT_ANSWER } from "./request.ts";
@@ -85,6 +85,8 @@ export class HttpServer {
     const { credentials, limits: { requestTimeoutMs } } = options;
     const behaviour = {
       noDelay: true,
+      // `node:http` must answer nothing by itself: that would be out of turn, and outside of all limits.
+      requireHostHeader: false,
       headersTimeout: requestTimeoutMs,
       requestTimeout: requestTimeoutMs,
       keepAliveTimeout: requestTimeoutMs,
@@ -111,8 +113,16 @@ export class HttpServer {
       const connection = this.#connections.get(keyOf(incoming.socket)) ?? this.#take(incoming.socket);
       connection.answered = this.#answer(connection, incoming, outgoing);
     });
+    // An unknown `Expect` may be ignored (RFC 9110 section 10.1.1).
+    this.#server.on(
+      "checkExpectation",
+      (incoming, outgoing) => this.#server.emit("request", incoming, outgoing),
+    );
     this.#server.on("upgrade", (incoming, socket, early) => {
-      void this.#upgrade(incoming, socket as Socket, early);
+      this.#upgrade(incoming, socket as Socket, early).catch((error) => {
+        options.log.error("http.failed", { error });
+        socket.destroy();
+      });
     });
     this.#server.on("clientError", (error, socket) => this.#refuse(error, socket as Socket));
   }
@@ -218,11 +228,9 @@ export class HttpServer {
     const { peer } = connection;
     // Who sends no access key may still ask whether the daemon is well.
     const access = request.headers.has("authorization") ? accessFor(request, this.#options.gate) : undefined;
-    const kind = VITAL_PATHS.test(request.path) && request.path !== "/metrics" ? "vital" : "http";
-    const account = `${kind} ${access && isAccess(access) ? access.account : peer}`;
-    // Each request is scheduled like that of a new client.
-    const client = { workedMs: 0, peer, conversation: { introduced: true, account } };
-    await this.#options.connections.scheduler.run(client, () => {
+    const isVital = VITAL_PATHS.test(request.path) && request.path !== "/metrics";
+    const account = access && isAccess(access) ? access.account : peer;
+    await this.#options.connections.scheduler.run(httpClient(account, { isVital }), () => {
       answered = this.#route(request, connection);
     });
     return await this.#afterPause(await answered);
@@ -494,6 +502,9 @@ function readRequest(incoming: IncomingMessage, peer: string): HttpRequest | Ans
     if (!url.startsWith("/")) {
       const { pathname, search } = new URL(url);
       url = pathname + search;
+    }
+    if (!headers.has("host") && incoming.httpVersion === "1.1") {
+      return problemAnswer({ code: "BAD_REQUEST", message: "Cannot read the request: want a header Host" });
     }
     const hasBody = headers.has("content-length") || headers.has("transfer-encoding");
     return new HttpRequest({ method, url, headers, peer, body: hasBody ? incoming : undefined });

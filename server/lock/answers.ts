@@ -520,7 +520,7 @@ export function* locksToYield(
       // Thousands may wait that do not conflict with the lock.
       const conflicting = CONFLICTS[holder.mode];
       const converting = (conflicting & convertingModes) === 0 ? [] : conversions;
-      const waiter = converting.find(({ place, mode }) => isToYield(holder, place, mode))?.place ??
+      const waiter = converting.values().find(({ place, mode }) => isToYield(holder, place, mode))?.place ??
         queue?.inOrder(conflicting).find((place) => isToYield(holder, place, place.mode));
       if (waiter) yield [holder, waiter];
     }
@@ -563,7 +563,7 @@ export function explain(name: string, options: ExplanationOptions): ExplainedNam
 
 function explainHolders(found: readonly Resource[], state: NameState): Omit<ExplainedName, "outside"> {
   const converting = new Map(
-    found.flatMap(({ conversions }) => conversions.map((conversion) => [conversion.place, conversion])),
+    found.flatMap(({ conversions }) => [...conversions].map((conversion) => [conversion.place, conversion])),
   );
   const holders = first(heldPlaces(found));
   const waiters = first(undecided(found));

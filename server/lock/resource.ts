@@ -22,14 +22,16 @@ export class Resource {
   /** The set of their modes. */
   heldModes = 0;
   /** Conversions that could not succeed at once, in the order of their arrival. They precede the queue. */
-  readonly conversions: Conversion[] = [];
+  readonly conversions = new Set<Conversion>();
   /** The set of their new modes. */
   convertingModes = 0;
   /** The number of holders that want to be told of waiters. */
   yieldNotices = 0;
   /** The waiters; created for the first one, since most names never have any. */
   queue: WaitQueue | undefined = undefined;
-  readonly #counts: Record<Mode, number> = { NL: 0, CR: 0, CW: 0, PR: 0, PW: 0, EX: 0 };
+  readonly #counts = noCounts();
+  /** The number of conversions to each mode. */
+  readonly #converting = noCounts();
   #newestToken = 0;
 
   constructor(
@@ -145,19 +147,15 @@ export class Resource {
 
   /** Adds a conversion that has to wait. */
   addConversion(conversion: Conversion): void {
-    this.conversions.push(conversion);
+    this.conversions.add(conversion);
+    this.#converting[conversion.mode]++;
     this.convertingModes |= MODE_BIT[conversion.mode];
   }
 
   /** Removes a conversion that has ended. */
   removeConversion(conversion: Conversion): void {
-    this.conversions.splice(this.conversions.indexOf(conversion), 1);
-    const before = this.convertingModes;
-    this.convertingModes = 0;
-    for (const { mode } of this.conversions) {
-      this.convertingModes |= MODE_BIT[mode];
-      if (this.convertingModes === before) return;
-    }
+    assert(this.conversions.delete(conversion), "a conversion is removed once");
+    if (--this.#converting[conversion.mode] === 0) this.convertingModes &= ~MODE_BIT[conversion.mode];
   }
 
   /** Returns the places that reserve their mode without a grant: those of ADMITTING requests, and orphans. */
@@ -186,4 +184,8 @@ export class Resource {
   #discount(mode: Mode): void {
     if (--this.#counts[mode] === 0) this.heldModes &= ~MODE_BIT[mode];
   }
+}
+
+function noCounts(): Record<Mode, number> {
+  return { NL: 0, CR: 0, CW: 0, PR: 0, PW: 0, EX: 0 };
 }

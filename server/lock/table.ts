@@ -14,7 +14,7 @@ import type { CancelledState, ClientProfile, LossReason, Party } from "../../cli
 import type { Mode } from "../../client/protocol/modes.ts";
 import { clientText } from "../../client/protocol/text.ts";
 import { assert } from "../base/assert.ts";
-import { Deadlines, type Task, type Timers } from "../base/deadlines.ts";
+import { Deadlines, STEPS_MIN, type Task, type Timers } from "../base/deadlines.ts";
 import { Shares } from "../base/shares.ts";
 import {
   Answers,
@@ -102,8 +102,6 @@ const MANY_HOLDERS = 100;
 const MANY_NAMES = 256;
 /** When at least this many conversions, and waits for several names, are at a name, it is searched rarely. */
 const LONG_QUEUE = 64;
-/** Number of promotions that a turn does however late it is: the machine may have held it up. */
-const PROMOTED_MIN = 4;
 
 /** The lock table. */
 export class LockTable {
@@ -847,7 +845,7 @@ export class LockTable {
       touched.delete(each);
       const passed = each === resource ? refused : NOTHING;
       if (passed === NOTHING && this.#isSearchedLater(each, now)) continue;
-      if (each.conversions.length > 0) this.#promoteConversions(each, now, passed.modes);
+      if (each.conversions.size > 0) this.#promoteConversions(each, now, passed.modes);
       if (each.queue?.size) this.#promoteWaiters(each, { now, passed, touched });
       this.#claims.settle(each.name, union(each.claimedModes), now, isOneOfMany);
       this.#dropIfEmpty(each);
@@ -860,8 +858,8 @@ export class LockTable {
    */
   #isSearchedLater(resource: Resource, now: number): boolean {
     const { name, queue, waiting, conversions } = resource;
-    if (waiting + conversions.length > 0 && this.#isPromotedLater(resource, now)) return true;
-    if (conversions.length + (queue?.severalSize ?? 0) < LONG_QUEUE) return false;
+    if (waiting + conversions.size > 0 && this.#isPromotedLater(resource, now)) return true;
+    if (conversions.size + (queue?.severalSize ?? 0) < LONG_QUEUE) return false;
     const wasSearched = this.#searched.has(name);
     this.#searched.set(name, wasSearched);
     if (!wasSearched) this.#timers.set(this.#nextSearch, now);
@@ -876,7 +874,7 @@ export class LockTable {
     const promoted = this.#promoted;
     promoted.count = promoted.now === now ? promoted.count + 1 : 1;
     promoted.now = now;
-    if (!this.#timers.isLate(now) || promoted.count <= PROMOTED_MIN) return false;
+    if (!this.#timers.isLate(now) || promoted.count <= STEPS_MIN) return false;
     this.#searched.set(name, true);
     this.#timers.set(this.#nextSearch, now);
     return true;

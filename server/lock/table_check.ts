@@ -70,7 +70,7 @@ function checkSession(session: SessionLocks, waitsOutside: (name: string) => boo
       "a lock knows the conversion that it is in",
     );
     assert(request.state === "held" && state !== "ended", "what is held can be converted");
-    assert(place.resource.conversions.includes(conversion), "a resource knows its conversions");
+    assert(place.resource.conversions.has(conversion), "a resource knows its conversions");
     checkDeadline(conversion);
     if (state !== "waiting") continue;
     waiting++;
@@ -139,7 +139,7 @@ function checkHeld(resource: Resource): number {
     }
   });
   assert(modes === resource.heldModes, "heldModes is the set of held modes");
-  const converting = resource.conversions.reduce((set, { mode }) => set | MODE_BIT[mode], 0);
+  const converting = [...resource.conversions].reduce((set, { mode }) => set | MODE_BIT[mode], 0);
   assert(
     converting === resource.convertingModes,
     "convertingModes is the set of modes that conversions are to have",

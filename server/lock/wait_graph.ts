@@ -93,7 +93,7 @@ function canBeWaitedFor(newcomer: Waiter): boolean {
 function isConversionWanted({ resource, place, mode }: Conversion): boolean {
   const waiting = resource.queue?.modes ?? 0;
   if (anyConflict(MODE_BIT[place.mode] | MODE_BIT[mode], waiting)) return true;
-  return resource.conversions.length > 1 && anyConflict(MODE_BIT[place.mode], resource.convertingModes);
+  return resource.conversions.size > 1 && anyConflict(MODE_BIT[place.mode], resource.convertingModes);
 }
 
 function isWanted({ resource, mode, request: { conversion } }: Place): boolean {

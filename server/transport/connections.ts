@@ -334,8 +334,8 @@ export class Connections {
   }
 
   /** Runs a turn for a request of a peer, when it is scheduled; see {@link Scheduler.run}. */
-  serve(connection: Connection, work: () => void): Promise<void> | undefined {
-    return this.scheduler.run(connection, () => this.turn(work));
+  serve(client: Client, work: () => void): Promise<void> | undefined {
+    return this.scheduler.run(client, () => this.turn(work));
   }
 
   /** Resolves when there is time for the TLS handshake of a peer. Returns undefined when that is now. */
@@ -539,6 +539,15 @@ export interface Client {
     /** Whose share of the time its work takes; undefined: that of strangers at its address. */
     readonly account?: string | undefined;
   };
+}
+
+/**
+ * Returns a new client for some work of an HTTP request. An account has one share for such work that keeps
+ * its locks alive (`isVital`), and one for the rest. In each, work is done in its order.
+ */
+export function httpClient(account: string, { isVital = false } = {}): Client {
+  const conversation = { introduced: true, account: `${isVital ? "vital" : "http"} ${account}` };
+  return { workedMs: 0, peer: account, conversation };
 }
 
 /** Work of one account that waits. */

@@ -77,6 +77,17 @@ Deno.test("[L-14] GobRequests gives nothing after a message that is no request, 
   }
 });
 
+Deno.test("[L-14] GobRequests refuses a number of more than 8 bytes, as a length and as a type", () => {
+  for (let first = 0x80; first < 0xf8; first++) {
+    const long = [first, ...new Array(0x100 - first).fill(0xff)];
+    for (const bytes of [long, [0xff, long.length, ...long]]) {
+      const requests = new GobRequests();
+      deepEqual(requests.push(Uint8Array.from(bytes)), []);
+      equal(requests.fault?.code, bytes === long ? "LIMIT" : "BAD_REQUEST");
+    }
+  }
+});
+
 async function readCount(socket: Deno.TcpConn, count: number): Promise<Uint8Array> {
   const bytes = new Uint8Array(count);
   for (let read = 0; read < count;) {

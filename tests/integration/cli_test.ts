@@ -76,8 +76,10 @@ scene("lock ends as its command does, and with its own codes otherwise", async (
     ["--version", 0],
     ["lock --help", 0],
   ];
+  // Tests in the background inherit ignored signals: then a shell starts the command, and tells its faults.
+  const before = ["env", "--default-signal"];
   for (const [index, [words, wanted]] of cases.entries()) {
-    const { code, output, errors } = await runCommand(index % 2 ? a.url : b.url, wordsOf(words));
+    const { code, output, errors } = await runCommand(index % 2 ? a.url : b.url, wordsOf(words), { before });
     equal(code, wanted, `${words}: ${errors}`);
     if (wanted === 0 || wanted === 7 || wanted === 143) continue;
     equal(output, "", words);

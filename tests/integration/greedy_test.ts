@@ -1,5 +1,5 @@
 // Clients that pipeline as hard as they can cost others some milliseconds, and nobody a lock.
-import { equal, ok } from "node:assert/strict";
+import { equal, match, ok } from "node:assert/strict";
 import { connect } from "../../client/mod.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
 import { hasOpenssl, makeCertificates } from "../support/certificates.ts";
@@ -7,6 +7,8 @@ import { startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";
 import { pause } from "../support/storm_players.ts";
 import { type Greedy, type GreedyKind, startGreedy } from "../support/greedy.ts";
+import { readToEnd } from "../support/hostile_input.ts";
+import { rawHttp } from "../support/raw_http.ts";
 
 const RENEWALS = 9;
 
@@ -108,6 +110,39 @@ Deno.test("[P-86] an access key has one share of the time, however its header is
   await ask("/v1/explain/b", "polite", 1);
   ok(answers - before < 20, `${answers - before} answers of the greedy ones before that of the polite one`);
   await Promise.all(greedy);
+});
+
+Deno.test("[P-86] requests over HTTP whose bodies end at once have one share of the time", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path);
+  await using client = await connect(daemon.url);
+  const polite = await client.acquire("polite", { ttl: 60_000 });
+  // To find who blocks a request takes some milliseconds.
+  const names = Array.from({ length: 32 }, (_, index) => `a${index}`);
+  await using stack = new AsyncDisposableStack();
+  for (let count = 0; count < 5; count++) {
+    const holder = stack.use(await connect(daemon.url));
+    await Promise.all(Array.from({ length: 300 }, () => holder.acquire(names, { mode: "NL" })));
+  }
+  await client.acquire(names);
+  const body = JSON.stringify({ names });
+  const head = ["POST /v1/locks HTTP/1.1", "Host: localhost", "Content-Type: application/json"];
+  const text = [...head, `Content-Length: ${body.length}`, "Connection: close", "", body].join("\r\n");
+  const request = new TextEncoder().encode(text);
+  const sockets: Deno.TcpConn[] = [];
+  while (sockets.length < 400) {
+    sockets.push(stack.use(await Deno.connect({ port: daemon.httpPort })));
+    await sockets.at(-1)?.write(request.subarray(0, -1));
+  }
+  equal((await rawHttp(daemon.httpPort, ["GET /v1/status HTTP/1.1", "Host: localhost"])).status, 200);
+  daemon.kill("SIGSTOP");
+  await Promise.all(sockets.map((socket) => socket.write(request.subarray(-1))));
+  daemon.kill("SIGCONT");
+  let [answers, renewals] = [0, 0];
+  const refused = Promise.all(sockets.map((socket) => readToEnd(socket).finally(() => answers++)));
+  for (; answers < sockets.length; renewals++) await polite.renew();
+  for (const answer of await refused) match(answer, /"code":"BUSY"/);
+  ok(renewals > 30, `${renewals} renewals were answered meanwhile`);
 });
 
 Deno.test({

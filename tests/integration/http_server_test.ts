@@ -340,6 +340,33 @@ Deno.test("a request before that for a WebSocket is answered before it", async (
   match(text, /^HTTP\/1.1 200 [^]*HTTP\/1.1 101 [^]*"id":1,"ok":true/);
 });
 
+const ODD_REQUESTS = [
+  ["an unknown expectation", ["Host: localhost", "Expect: more"], 200],
+  ["no host", [], 400],
+] as const;
+
+for (const [what, headers, status] of ODD_REQUESTS) {
+  Deno.test(`[H-1] [P-60] a request with ${what} is answered in its turn, and within the limits`, async () => {
+    using directory = temporaryDirectory();
+    await using daemon = await startDaemonProcess(directory.path);
+    const before = openSockets(daemon.pid);
+    const odd = ["GET /livez HTTP/1.1", ...headers, "", ""].join("\r\n");
+    const upgrade = ["GET /nowhere HTTP/1.1", "Host: localhost", ...UPGRADE, "", ""].join("\r\n");
+    using socket = await Deno.connect({ port: daemon.httpPort });
+    await socket.write(new TextEncoder().encode(odd + odd + upgrade));
+    const text = await within("the end", readToEnd(socket));
+    deepEqual([...text.matchAll(/HTTP\/1.1 (\d+)/g)].map(([, code]) => Number(code)), [status, status, 404]);
+    using deaf = await Deno.connect({ port: daemon.httpPort });
+    const many = new TextEncoder().encode(odd.repeat(1_000));
+    await rejects(async () => {
+      for (let sent = 0; sent < 1_000 * many.length;) {
+        sent += await deaf.write(many.subarray(sent % many.length));
+      }
+    }, (error) => error instanceof Deno.errors.BrokenPipe || error instanceof Deno.errors.ConnectionReset);
+    await socketsBackTo(before, daemon.pid);
+  });
+}
+
 Deno.test("HttpServer answers a request that offers to go on with another protocol", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);

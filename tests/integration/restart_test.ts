@@ -463,12 +463,16 @@ Deno.test("[I-18] a name that is kept after its release is free when that is ove
   await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
   await using client = await connect(daemon.url, { grace: 30_000 });
   const [kept, held] = [await client.acquire("kept", { atLeast: 3_000 }), await client.acquire("held")];
+  const sinceOf = async (each: Client) => (await each.who("kept")).held[0]?.since ?? NaN;
+  const firstMs = await sinceOf(client);
   await kept.release();
   daemon = await restart(daemon, directory.path, "SIGKILL");
   ok(await held.verify());
   await using other = await connect(daemon.url);
-  equal(await other.tryAcquire("kept"), null);
-  ok(await other.acquire("kept", { wait: 8_000 }));
+  await other.acquire("kept", { wait: 8_000 });
+  // Two daemons have rounded these times.
+  const keptMs = await sinceOf(other) - firstMs;
+  ok(keptMs > 2_990, `the name was another's after ${keptMs} ms`);
 });
 
 Deno.test("[P-15] a session that has ended is gone at the next daemon, though a name of it stays taken", async () => {

@@ -102,8 +102,9 @@ export function startCommand(
 export async function runCommand(
   server: string,
   words: readonly string[],
+  options?: StartOptions,
 ): Promise<{ readonly code: number; readonly output: string; readonly errors: string }> {
-  await using command = startCommand(server, words);
+  await using command = startCommand(server, words, options);
   const { code } = await command.status;
   return { code, output: command.output, errors: command.errors };
 }

@@ -1848,7 +1848,7 @@ export class EtcdStore implements Store {
     const found = new Map<Waiter, Promotion>();
     let operations = 0;
     for (const { resource } of known.places) {
-      if (!resource.queue?.size && resource.conversions.length === 0) continue;
+      if (!resource.queue?.size && resource.conversions.size === 0) continue;
       for (const waiter of grantable(resource, known)) {
         const promotion = found.has(waiter) || this.#isOver(waiter)
           ? undefined

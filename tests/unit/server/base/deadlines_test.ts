@@ -173,6 +173,15 @@ Deno.test("Deadlines.run leaves some of very many entries for the next call, in 
   deepEqual(heard, times);
 });
 
+Deno.test("Deadlines.run leaves some of a few entries for the next call when each takes long", () => {
+  const heard: number[] = [];
+  const timers = new Timers(() => 1_000 + 10 * heard.length);
+  const deadlines = new Deadlines<Entry>(timers, ({ dueMs }) => heard.push(dueMs));
+  for (let dueMs = 0; dueMs < 20; dueMs++) deadlines.add(entry(dueMs));
+  timers.run(1_000);
+  ok(heard.length > 1 && heard.length < 10 && timers.nextMs() === heard.length, `${heard.length} at once`);
+});
+
 Deno.test("Timers.run runs a task once, also one that is due again at once", () => {
   const timers = new Timers();
   let runs = 0;

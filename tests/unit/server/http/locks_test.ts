@@ -22,6 +22,7 @@ class LockBench extends SessionBench {
   readonly locks = new HttpLocks({
     sessions: this.sessions,
     turn: (work) => work(),
+    serve: (_client, work) => work(),
     keySecret: new Uint8Array(32),
     limits: { httpLocksMax: 100, idempotencyKeysMax: 10 },
   });
