@@ -130,3 +130,9 @@ export function errorFrom(body: ErrorBody, { stack = "" }: Error): LockError {
   error.stack = `${error}${stack.slice(stack.indexOf("\n"))}`;
   return error;
 }
+
+/** Gives an error the stack of the caller: that of a loss has only a timer, or a socket. */
+export function thrownHere(error: Error): Error {
+  (Error as { captureStackTrace?(error: Error): void }).captureStackTrace?.(error);
+  return error;
+}

@@ -6,6 +6,7 @@
  * ```text
  * CONNECTED → SEARCHING [onEnded]      its session has ended; its locks are lost
  * CONNECTED → SEARCHING [onDraining]   its server leaves service; the session lives on for its locks
+ * CONNECTED → SEARCHING [passOver]     its server does not reach the store; the session lives on for its waits
  * CONNECTED → CONNECTED [#resume]      the connection was lost, and the session resumed over another one
  * SEARCHING → CONNECTED [#search]      a server answered
  * SEARCHING → CLOSED    [#search]      no server supports its protocol any more
@@ -233,6 +234,27 @@ export class Failover implements SessionEvents {
     return this.#options.reconnect && this.#end === undefined && this.current !== session;
   }
 
+  /**
+   * Leaves a session without locks whose server does not reach the store, since another server may. Returns
+   * the number of others; 0 if the session stays.
+   */
+  passOver(session: Session): number {
+    const { servers, reconnect } = this.#options;
+    if (session === this.current && session.locks.size === 0 && reconnect && servers.length > 1) {
+      this.#leave(this.#current!);
+      this.#run(this.#closeWhenIdle(session));
+    }
+    return this.hasLeft(session) ? servers.length - 1 : 0;
+  }
+
+  async #closeWhenIdle(session: Session): Promise<void> {
+    do await pause(this.clock, ROUND_MS, this.#closing.signal); while (
+      !session.isIdle && session.end === undefined
+    );
+    this.#entries.delete(session);
+    await session.close(FOUND);
+  }
+
   /** Starts a watch; rejected when its session refuses it or ends first. */
   async watch(prefix: string, listener: WatchListener): Promise<() => void> {
     const session = this.current ?? await this.session();
@@ -347,6 +369,10 @@ export class Failover implements SessionEvents {
         }
       }
       const error = together(failures);
+      // So late only if the program was busy: then the servers have not had their time.
+      if (this.clock.now() > untilMs + NEXT_MS && this.#rounds === 0) {
+        untilMs = this.clock.now() + connectTimeoutMs;
+      }
       const leftMs = untilMs - this.clock.now();
       const isVain = [...failures.values()].every((failure) => isLasting(failure, !!this.#last));
       if (isVain || leftMs < ROUND_MS_MIN) throw error;

@@ -16,7 +16,14 @@
 import { checkWhenRead } from "./abort.ts";
 import { type Clock, keepingAlive } from "./clock.ts";
 import { type Asked, isSettledFirst, type Requests } from "./connection.ts";
-import { ConnectionError, LockError, LockLostError, LockTimeoutError, type LossDetails } from "./errors.ts";
+import {
+  ConnectionError,
+  LockError,
+  LockLostError,
+  LockTimeoutError,
+  type LossDetails,
+  thrownHere,
+} from "./errors.ts";
 import { Lease, STOP_MS_MAX } from "./lease.ts";
 import type {
   AnswerByOperation,
@@ -363,7 +370,7 @@ class SessionLock implements Lock {
 
   assertHeld(): void {
     if (this.held) return;
-    throw this.signal.aborted ? this.signal.reason : new LockError({
+    throw this.signal.aborted ? thrownHere(this.signal.reason) : new LockError({
       code: "NOT_HELD",
       message: `Cannot go on with ${this.name}: it was released`,
     });

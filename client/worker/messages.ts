@@ -27,6 +27,8 @@ export type Order =
     readonly slot: number | undefined;
   }
   | { readonly do: "drop"; readonly id: ConnectionId; readonly lease: LeaseId }
+  /** The client has handled a message that told of a loss. */
+  | { readonly do: "heard"; readonly id: ConnectionId }
   /** Write confirmations into this memory. */
   | { readonly do: "share"; readonly memory: SharedArrayBuffer };
 
@@ -35,6 +37,8 @@ export type Report =
   | { readonly is: "opened"; readonly id: ConnectionId }
   | { readonly is: "failed"; readonly id: ConnectionId; readonly error: PlainError }
   | { readonly is: "message"; readonly id: ConnectionId; readonly frame: string }
+  /** The last message told of a loss. */
+  | { readonly is: "loss"; readonly id: ConnectionId }
   | { readonly is: "closed"; readonly id: ConnectionId; readonly error: PlainError | undefined }
   /**
    * A renewal succeeded that was sent at that time, by the client's clock. Only where memory cannot be

@@ -62,6 +62,11 @@ export class RenewalWorker {
       case "drop":
         this.#drop(order.id, order.lease);
         break;
+      case "heard": {
+        const held = this.#connections.get(order.id);
+        if (held) held.renewals.unheardLosses--;
+        break;
+      }
     }
   }
 
@@ -81,7 +86,11 @@ export class RenewalWorker {
     try {
       const openTransport = await dialWith({ ca })(new URL(url), held.abort.signal);
       held.transport = await openTransport({
-        onMessage: (frame) => held.renewals.take(frame) || port.post({ is: "message", id, frame }),
+        onMessage: (frame) => {
+          const { unheardLosses } = held.renewals;
+          if (!held.renewals.take(frame)) port.post({ is: "message", id, frame });
+          if (held.renewals.unheardLosses > unheardLosses) port.post({ is: "loss", id });
+        },
         onClose: (cause) => this.#ended(id, held, cause),
       });
       port.post({ is: "opened", id });
@@ -162,6 +171,11 @@ interface Renewal {
 
 /** Renews leases over one connection, with requests between those of the client. */
 export class Renewals {
+  /**
+   * The number of `lost` pushes that the client has not handled yet. Until it has, answers to pings are not
+   * confirmed: they vouch only for locks whose loss was not told ([P-18] of `docs/protocol.md`).
+   */
+  unheardLosses = 0;
   readonly #options: RenewalsOptions;
   readonly #renewals = new Map<LeaseId, Renewal>();
   readonly #sent = new Map<number, { readonly lease: LeaseId; readonly sentMs: number }>();
@@ -210,6 +224,7 @@ export class Renewals {
     // The client handles invalid messages.
     if (message === undefined || message === "ignored") return false;
     if ("push" in message) {
+      if (message.push === "lost") this.unheardLosses++;
       if (message.push !== "ping") return false;
       this.#ask({ id: ++this.#lastId, op: "ping" });
       return true;
@@ -226,6 +241,7 @@ export class Renewals {
     const renewal = sent && this.#renewals.get(sent.lease);
     if (renewal === undefined || !message.ok) return true;
     const { lease, sentMs } = sent!;
+    if (typeof lease !== "number" && this.unheardLosses > 0) return true;
     const { validFor = 0 } = message as PingAnswer;
     this.#options.confirm(lease, lease === "validity" ? sentMs + validFor - renewal.lifeMs : sentMs);
     return true;

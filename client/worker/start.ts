@@ -185,6 +185,8 @@ class WorkerTransport implements Transport, Renewer {
         return this.#onSettled(errorOf(report.error));
       case "message":
         return this.#events.onMessage(report.frame);
+      case "loss":
+        return this.#connections.post({ do: "heard", id: this.#id });
       case "closed":
         this.#events.onClose(report.error && errorOf(report.error));
         return this.#slots.clear();

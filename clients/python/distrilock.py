@@ -42,8 +42,8 @@ import time
 import warnings
 import weakref
 from typing import (
-    TYPE_CHECKING, Any, Callable, Deque, Dict, Iterable, Iterator, List, Optional, Set, Tuple, Type,
-    TypedDict, Union,
+    TYPE_CHECKING, Any, Callable, ContextManager, Deque, Dict, Iterable, Iterator, List, Optional, Set, Tuple,
+    Type, TypedDict, Union,
 )
 from urllib.parse import SplitResult, urlsplit
 
@@ -230,14 +230,16 @@ class Client:
         """Ends all locks and waits. Idempotent."""
         _close([self])
 
-    @contextlib.contextmanager
-    def lock(self, names: Names, **options: Unpack[AcquireOptions]) -> Iterator[Lock]:
+    def lock(self, names: Names, **options: Unpack[AcquireOptions]) -> ContextManager[Lock]:
         """
         Holds a lock for the time of a `with` block: of one name, or of several, all or none.
 
         Raises LockTimeout when `wait` ran out, another LockError when the lock is refused, and LockLost at
         the end of the block when the lock was lost before it. An exception of the block is never hidden.
         """
+        return _Block(self._hold, (names,), options)
+
+    def _hold(self, names: Names, **options: Any) -> Iterator[Lock]:
         taken: List[Lock] = []
         try:
             lock = self._acquire(names, taken, **options)
@@ -263,6 +265,7 @@ class Client:
             result = work(lock)
             if inspect.iscoroutine(result):
                 result.close()
+            if inspect.isawaitable(result) or inspect.isgenerator(result) or inspect.isasyncgen(result):
                 raise TypeError("once() wants a function that has done the work when it returns")
             lock.set_done()
         return True
@@ -298,6 +301,7 @@ class Client:
         due = _now()
         if options.get("on_yield"):
             fields["yield"] = True
+        has_moved, failures = False, 0
         while True:
             try:
                 session = self._session(due + ANSWER_SECONDS if wait == 0 else until)
@@ -318,6 +322,19 @@ class Client:
                     raise LockTimeout(str(error), "TIMEOUT", blockedBy=error.blocked_by) from error
                 raise
             except LockError as error:
+                if error.code == "STORE_UNAVAILABLE" and not taken:
+                    # Other servers may reach the store.
+                    others = len(self._servers) - 1
+                    session.is_draining |= others > 0 and not session._locks
+                    has_time = _now() < (due + ANSWER_SECONDS / 2 if wait == 0 else until)
+                    failures += 1
+                    if session.is_draining and failures <= others and has_time:
+                        continue
+                    if not has_moved or _now() >= until:
+                        raise
+                    # A wait goes on that an outage has ended: the store may be away for longer than its session.
+                    time.sleep(_backoff(failures - 1))
+                    continue
                 # Decided by the end of its session, or of its server: the next one is asked. Or it ended while
                 # there was no connection, and nobody was told how [P-25].
                 session.is_draining |= error.code == "DRAINING"
@@ -331,6 +348,7 @@ class Client:
                     raise LockTimeout(str(error), "TIMEOUT") from error
                 if is_over:
                     taken.clear()
+                has_moved |= not is_unknown
             # All clients of a server that went away would come at once.
             time.sleep(_backoff(0))
 
@@ -372,14 +390,27 @@ class Client:
 connect = Client
 
 
-@contextlib.contextmanager
-def lock(names: Names, **options: Unpack[AcquireOptions]) -> Iterator[Lock]:
+def lock(names: Names, **options: Unpack[AcquireOptions]) -> ContextManager[Lock]:
     """
     Holds a lock for the time of a `with` block, over a connection made for it, with a grace of 30 s. Its
     `wait` begins when it has connected. See `Client.lock`.
     """
-    with connect(grace=30) as client, client.lock(names, **options) as held:
-        yield held
+
+    def hold() -> Iterator[Lock]:
+        with connect(grace=30) as client, client.lock(names, **options) as held:
+            yield held
+
+    return _Block(hold, (), {})
+
+
+class _Block(contextlib._GeneratorContextManager):  # type: ignore[type-arg]
+    """What `contextlib.contextmanager` makes, but as a decorator it refuses work that begins after the call."""
+
+    def __call__(self, work: Any) -> Any:
+        tests = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
+        if any(test(work) for test in tests):
+            raise TypeError("lock() wants a function that has done the work when it returns")
+        return super().__call__(work)
 
 
 class Lock:
@@ -937,6 +968,8 @@ class _Session:
             return
         if now >= self.alive_until:
             return self.finish(_gone(self.refusal() or "nothing was heard of the server"))
+        if self.is_draining and not self.is_closing and self._is_idle():
+            self.leave()
         times = [self.alive_until]
         for lock in list(self._locks.values()):
             lock._look()
@@ -962,6 +995,9 @@ class _Session:
             times += [silent_at, self._ping_at]
         self.due = min(time for time in times if time > now)
 
+    def _is_idle(self) -> bool:
+        return not (self._locks or self._lost or any(one.op != "ping" for one in self._requests.values()))
+
     def _prove(self, answer: Message, sent: float) -> None:
         """Notes a sign of life that was asked for at `sent`."""
         self.alive_until = max(self.alive_until, _end_of(sent, self._life))
@@ -981,9 +1017,7 @@ class _Session:
             while True:
                 self._look_at_clocks()
                 until = client._connect_until if cause is None else self.alive_until
-                is_asked = any(one.op != "ping" for one in self._requests.values())
-                is_idle = not (self._locks or self._lost or is_asked)
-                if client._is_closed or _now() >= until or (cause is not None and is_idle):
+                if client._is_closed or _now() >= until or (cause is not None and self._is_idle()):
                     self.finish(_gone(str(cause or "no server was reached")))
                 if self.end is not None:
                     return

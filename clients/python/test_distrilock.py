@@ -110,6 +110,21 @@ class ClientTest(unittest.TestCase):
         self.assertRaises(distrilock.LockLost, lock.check)
         self.assertTrue(is_free(self.other, "a"))
 
+    def test_work_that_would_begin_after_the_release_is_refused(self) -> None:
+        async def later(_: object = None) -> None: ...
+
+        def steps(_: object = None) -> Iterator[None]:
+            yield
+
+        async def later_steps(_: object = None) -> Any:
+            yield
+
+        for work in (later, steps, later_steps):
+            self.assertRaises(TypeError, self.client.once, "undone", work, every=60)
+            for lock in (self.client.lock, distrilock.lock):
+                self.assertRaises(TypeError, lambda: lock("a")(work))  # type: ignore[operator]
+        self.assertTrue(self.client.once("undone", lambda _: None, every=60))
+
     def test_slots_let_several_hold_a_name(self) -> None:
         with self.client.lock("api", slots=3, take=2) as first, self.other.lock("api", slots=3) as other:
             self.assertEqual((first.slot, list(first.slots), other.slot), (0, [0, 1], 2))
@@ -801,6 +816,28 @@ class ClockTest(unittest.TestCase):
             self.assertTrue(lock.release())
             heard = [server.heard.get() for _ in range(4)]
             self.assertEqual(heard, ["hello", "acquire", "release", "release"])
+
+    def test_next_server_is_asked_when_one_does_not_reach_its_store(self) -> None:
+        for wait in (0, None):
+            with FakeServer({"heartbeatMs": 100}) as cut_off, FakeServer({}) as other:
+                cut_off.before["acquire"] = lambda: "STORE_UNAVAILABLE"
+                with distrilock.connect([cut_off.url, other.url]) as client:
+                    self.assertTrue(client.acquire("a", wait=wait).held)
+                    while cut_off.heard.get(timeout=PATIENCE) != "bye":
+                        pass
+
+    def test_wait_that_an_outage_has_ended_goes_on_while_the_store_is_away(self) -> None:
+        with FakeServer({}) as first, FakeServer({}) as second:
+            first.before["acquire"] = lambda: "DRAINING"
+            with distrilock.connect([first.url, second.url]) as client:
+                client._servers = [distrilock._address(second.url)]
+                refusals = iter(["STORE_UNAVAILABLE"] * 3 + [None, "STORE_UNAVAILABLE"])
+                second.before["acquire"] = lambda: next(refusals)
+                self.assertTrue(client.acquire("a").held)
+                # What did not wait before is refused.
+                with self.assertRaises(distrilock.LockError) as refusal:
+                    client.acquire("b")
+                self.assertEqual(refusal.exception.code, "STORE_UNAVAILABLE")
 
     def test_conversion_that_is_done_after_its_time_changes_mode_and_token(self) -> None:
         is_over = threading.Event()

@@ -437,13 +437,14 @@ export class Sessions {
     const now = this.clock.now();
     this.#drainEndsMs = now + closesInMs;
     this.#isFinal = isFinal;
+    // Before the refusals: a client that knows of the drain repeats their requests at another daemon.
+    for (const session of [...this.#sessions.values()]) {
+      if (!this.staysToTheEnd(session)) session.listener?.drain?.(closesInMs);
+    }
     this.store.drain(now, (id) => {
       const session = this.#sessions.get(id);
       return session !== undefined && this.staysToTheEnd(session);
     });
-    for (const session of [...this.#sessions.values()]) {
-      if (!this.staysToTheEnd(session)) session.listener?.drain?.(closesInMs);
-    }
   }
 
   /**

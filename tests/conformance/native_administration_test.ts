@@ -155,6 +155,16 @@ rule(
   },
 );
 
+rule("[P-51] a waiter is told that the daemon leaves before its request is refused", async ({ connect }) => {
+  const [holder, waiter] = [await connect(), await connect()];
+  await holder.ask({ id: 2, op: "acquire", name: "a" });
+  await waiter.say({ id: 2, op: "acquire", name: "a" });
+  await waiter.ask({ id: 3, op: "ping" });
+  await holder.ask({ id: 3, op: "drain" });
+  equal((await waiter.hear()).push, "draining");
+  equal((await waiter.hear()).error.code, "DRAINING");
+});
+
 async function isRefused(port: number): Promise<boolean> {
   try {
     (await Deno.connect({ port })).close();

@@ -45,7 +45,8 @@ Deno.test("commands say that their access key is refused, though another daemon 
   const keyFile = `${files.path}/deploy.key`;
   Deno.writeTextFileSync(keyFile, "DISTRILOCK_KEY=session.secret\n");
   const release = ["release", "--connect-timeout", "2s", "--key-file", keyFile];
-  for (const words of [["ls"], ["lock", "a", "--", "true"], release]) {
+  const lock = ["lock", "a", "--connect-timeout", "2s", "--", "true"];
+  for (const words of [["ls"], lock, release]) {
     for (
       const servers of [`distrilock://127.0.0.1:1,${daemon.url}`, `${daemon.url},distrilock://127.0.0.1:1`]
     ) {

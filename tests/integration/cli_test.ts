@@ -71,7 +71,7 @@ scene("lock ends as its command does, and with its own codes otherwise", async (
     ["lock free --steal -- echo no", 64],
     ["dance", 64],
     ["ls --server http://127.0.0.1/", 64],
-    ["lock free --server distrilock://127.0.0.1:1 -- echo no", 69],
+    ["lock free --server distrilock://127.0.0.1:1 --connect-timeout 1s -- echo no", 69],
     ["who held", 0],
     ["--version", 0],
     ["lock --help", 0],

@@ -245,7 +245,8 @@ export class FakeEtcd {
     const watcher = { key, end, listener, untold: [] };
     setImmediate(() => {
       if (this.isDown) return listener.ended(fault("down", { ambiguous: true }));
-      if (from !== undefined && from <= this.#compacted) {
+      // etcd 3.4 accepts the revision of the compaction itself, though its deletes are forgotten.
+      if (from !== undefined && from < this.#compacted) {
         return listener.ended(fault("compacted", { reason: "compacted" }));
       }
       const missed = this.#history.filter((change) => from !== undefined && isIn(watcher, change))

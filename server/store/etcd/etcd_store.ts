@@ -539,7 +539,7 @@ export class EtcdStore implements Store {
   /** Releases a lock. Answered when etcd has done so. */
   release(command: Release): void {
     const { session, request, lock: id, hasDied, isKept = false } = command;
-    this.#withLock(command, `release ${id}`, async (lock, reply) => {
+    this.#withLock(command, "release", async (lock, reply) => {
       // The value stays marked as unfinished, since its writer is dead.
       if (hasDied) lock.openValue = undefined;
       lock.isKept = isKept;
@@ -797,7 +797,6 @@ export class EtcdStore implements Store {
   convert(command: Convert): void {
     const { request, lock: id, mode, waitMs } = command;
     const waitEndsMs = this.#now + waitMs;
-    const what = `convert ${id} to ${mode}`;
     const refusalFor = (lock: LocalRequest) => {
       const { session } = lock;
       const isUsed = session.requests.has(request) || findConversion(session, request) !== undefined;
@@ -808,9 +807,9 @@ export class EtcdStore implements Store {
       ![...known.session.unanswered].some((earlier) => "lock" in earlier && earlier.lock === id);
     if (isIdle && known.mode === mode && !refusalFor(known)) {
       // It may have been sent again, since its answer was lost: a cancel that follows finds it done.
-      return this.#giveConverted(known, this.#owe(command, what));
+      return this.#giveConverted(known, this.#owe(command, `convert ${id}`));
     }
-    this.#withLock(command, what, async (lock, reply) => {
+    this.#withLock(command, "convert", async (lock, reply) => {
       const { session, conversion } = lock;
       // A retry: one answer is for both.
       if (conversion?.request === request && conversion.mode === mode) return this.#close(reply);
@@ -1003,8 +1002,8 @@ export class EtcdStore implements Store {
 
   /** Renews a lock. */
   renew(command: Renew): void {
-    const { lock: id, ttlMs } = command;
-    this.#withLock(command, `renew ${id}`, async (lock, reply) => {
+    const { ttlMs } = command;
+    this.#withLock(command, "renew", async (lock, reply) => {
       const before = lock.ttlMs;
       if (ttlMs !== undefined) lock.ttlMs = ttlMs;
       this.#startLife(lock);
@@ -1025,7 +1024,7 @@ export class EtcdStore implements Store {
   /** Stores a value for later holders. */
   setValue(command: SetValue): void {
     const { session, request, lock: id, value: text } = command;
-    this.#withLock(command, `set a value with ${id}`, async (lock, reply) => {
+    this.#withLock(command, "set a value with", async (lock, reply) => {
       const refusal = refuseValue(lock, command, lock.mode);
       if (refusal) return this.#give(reply, refused(command, refusal.code, refusal.message));
       const isSet = await this.#rewrite(lock, () => ({ block: { text, valid: true, open: lock.key } }));
@@ -1038,7 +1037,7 @@ export class EtcdStore implements Store {
   /** Checks with etcd whether a lock is held. */
   verify(command: LockCommand): void {
     const { session, request, lock: id } = command;
-    this.#withLock(command, `verify that it is held: ${id}`, async (lock, reply) => {
+    this.#withLock(command, "verify", async (lock, reply) => {
       const isThere = await this.#rewrite(lock, () => ({}));
       if (isThere) {
         return this.#give(reply, { type: "verified", session, request, lock: id, token: lock.place.token });
@@ -1098,11 +1097,12 @@ export class EtcdStore implements Store {
    */
   #withLock(
     command: LockCommand,
-    what: string,
+    verb: string,
     work: (lock: LocalRequest, reply: Reply) => Promise<void> | void,
     { isOrdered = false, waitMs = Infinity, isVital = false, isConvert = false } = {},
   ): void {
     const lock = this.#find(command.session, command.lock);
+    const what = `${verb} ${lock ? withoutSlot(lock.place.name) : command.lock}`;
     if (!lock) return this.#emit(notHeld(command, what));
     const reply = this.#owe(command, what, { waitMs, lock: command.lock, isConvert });
     void this.#queue(lock, async () => {

@@ -613,7 +613,8 @@ export class Follower {
   start(): void {
     if (this.#isClosed) return;
     const { all } = this.#mirror.layout;
-    const range = this.#mustList ? all : { ...all, from: this.#mirror.revision + 1 };
+    // Not from the next revision: if etcd 3.4 has compacted just that, it leaves out its deletes in silence.
+    const range = this.#mustList ? all : { ...all, from: this.#mirror.revision };
     this.#early = this.#mustList ? [] : undefined;
     const watch = this.#watch = this.#calls.watch(range, {
       begun: () => {

@@ -15,7 +15,7 @@
  * - OPENING: its lease and key are being created; or it was taken over, and its lease was not renewed yet.
  * - ACTIVE: `validUntilMs` is in the future: no other session can have got its locks.
  * - SUSPENDED: `validUntilMs` has passed. Its locks are lost, and its client was told. Its waits keep their
- *   places in case the lease is still alive.
+ *   places for the time of another lease, in case its own is still alive.
  * - OVER: it was ended, its lease is gone, or another daemon has it.
  *
  * @module
@@ -347,13 +347,16 @@ export class EtcdSessions {
     build: (guard: Guard, isRepeated: boolean) => Transaction | undefined,
     { fences = false, isNew = false } = {},
   ): Promise<Outcome | undefined> {
-    for (let attempt = 0, isRepeated = false, mustFence = false;; attempt++) {
+    for (let attempt = 0, isRepeated = false, mustFence = false, sentEpoch = 0;; attempt++) {
       await session.opened;
       if (session.stage === "over" || this.#work.isClosed) return undefined;
       try {
-        if (mustFence && !await this.#fence(session)) return undefined;
-        mustFence = false;
-        const guard = { session: session.id, epoch: session.epoch, lease: session.lease };
+        if (mustFence) {
+          await this.#fence(session, { above: sentEpoch });
+          mustFence = false;
+          continue;
+        }
+        const guard = { session: session.id, epoch: sentEpoch = session.epoch, lease: session.lease };
         const transaction = build(guard, isRepeated);
         if (!transaction) return undefined;
         const outcome = await this.transact(transaction, session, { isNew: isNew && !isRepeated });
@@ -388,18 +391,17 @@ export class EtcdSessions {
   }
 
   /**
-   * Raises the epoch, so that no earlier transaction of a session is carried out any more. Returns false when
-   * it has ended. `isFull`: only checks that it has not, since etcd refuses puts.
+   * Raises the epoch, so that no earlier transaction of a session is carried out any more. Any epoch `above`
+   * is enough: if each of n requests needed a fence of its own, they would make each other fail n² times.
+   * `isFull`: only finds out whether the session has ended, since etcd refuses puts.
    */
-  async #fence(session: EtcdSession, isFull = false): Promise<boolean> {
+  async #fence(session: EtcdSession, { above = Infinity, isFull = false }): Promise<void> {
     const key = this.#layout.session(session.id);
-    const outcome = await this.decide(session, ({ epoch, lease }) => ({
-      when: [unchanged(key, epoch)],
-      then: isFull ? [] : [put(key, this.#textOf(session), lease)],
-      otherwise: [get(key)],
-    }));
-    if (outcome?.succeeded && !isFull) session.epoch = outcome.revision;
-    return outcome !== undefined;
+    const outcome = await this.decide(session, ({ epoch, lease }) => {
+      const then = isFull ? [] : [put(key, this.#textOf(session), lease)];
+      return epoch > above ? undefined : { when: [unchanged(key, epoch)], then, otherwise: [get(key)] };
+    });
+    if (outcome?.succeeded && !isFull) session.epoch = Math.max(session.epoch, outcome.revision);
   }
 
   /** Carries out a transaction once, maybe for a session, and records the revision of its writes. */
@@ -430,7 +432,7 @@ export class EtcdSessions {
       // The next put of the key has the attempt, too.
       for (const isFull of [false, true]) {
         try {
-          await this.#fence(session, isFull);
+          await this.#fence(session, { isFull });
           return void (fault = undefined);
         } catch (error) {
           if (!(error instanceof EtcdFault)) throw error;
@@ -590,8 +592,20 @@ export class EtcdSessions {
     this.#checkDueMs = Infinity;
     for (const session of this.all.values()) {
       this.check(session, now);
-      if (session.stage === "active") this.#checkDueMs = Math.min(this.#checkDueMs, session.validUntilMs);
+      const { stage, validUntilMs } = session;
+      const dueMs = validUntilMs + (stage === "suspended" ? this.#options.times.leaseMs : 0);
+      if (stage === "suspended" && dueMs <= now) this.#giveUpWaits(session);
+      else if (stage === "active" || stage === "suspended") {
+        this.#checkDueMs = Math.min(this.#checkDueMs, dueMs);
+      }
     }
+  }
+
+  /** Ends a session if it waits. Perhaps only this daemon is cut off: then its client can wait at another. */
+  #giveUpWaits(session: EtcdSession): void {
+    if (!session.requests.values().some(({ state, isLeaving }) => state === "waiting" && !isLeaving)) return;
+    this.gone(session);
+    void this.#work.run(this.#end(session, []));
   }
 
   close(): void {

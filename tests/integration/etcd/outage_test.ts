@@ -7,6 +7,7 @@
 import { deepEqual, equal, ok, rejects } from "node:assert/strict";
 import { connect, type Lock, LockError } from "../../../client/mod.ts";
 import { ClusterStorm } from "../../support/cluster_storm.ts";
+import { runCommand } from "../../support/command.ts";
 import { startDaemonProcess, temporaryDirectory } from "../../support/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../../support/etcd_cluster.ts";
 import { askGateway } from "../../support/etcd_operator.ts";
@@ -103,6 +104,30 @@ Deno.test({
         Math.round(ms - lostMs)
       } ms more`,
     );
+  },
+});
+
+Deno.test({
+  name:
+    "[I-15] a daemon that is cut off from etcd keeps no client from another one, neither waiters nor new ones",
+  ignore: NO_ETCD !== undefined,
+  async fn() {
+    using directory = temporaryDirectory();
+    await using storm = await ClusterStorm.open(directory.path, randomFrom(1));
+    const servers = storm.servers(0);
+    await using holder = await connect(servers[1]!);
+    await using waiter = await connect(servers);
+    const held = await holder.acquire("x");
+    const next = waiter.acquire("x");
+    // When the test fails before.
+    next.catch(() => {});
+    await eventually("it waits", async () => (await waiter.who("x")).waitingCount === 1);
+    for (const wire of storm.places[0]!.wires) wire.cut();
+    await using fresh = await connect(servers);
+    const job = runCommand(servers.join(","), ["lock", "job", "-n", "--", "echo", "ran"]);
+    await held.release();
+    await within("all have their locks", Promise.all([next, fresh.acquire("y"), job]), LONG_MS);
+    deepEqual(await job, { code: 0, output: "ran\n", errors: "" });
   },
 });
 

@@ -4,6 +4,7 @@
  * @module
  */
 import { deepEqual, equal, ok, rejects } from "node:assert/strict";
+import { runInNewContext } from "node:vm";
 import { setTimeout as sleep } from "node:timers/promises";
 import { ConnectionError, LockError, LockLostError, LockTimeoutError } from "../../../client/errors.ts";
 import { grantedLock, openClient, openLock, settle, stateOf } from "./scripted_server.ts";
@@ -329,3 +330,24 @@ Deno.test("What a client gives is not wrapped by frameworks that make state reac
   }
   await client.close();
 });
+
+for (const ending of ["assertHeld", "return", "abort", "abort in another realm"]) {
+  Deno.test(`Client.request tells of a loss with the caller in the stack (${ending})`, async () => {
+    const { client, server } = await openClient();
+    async function caller(): Promise<void> {
+      await client.request("a", async (lock) => {
+        await new Promise((resolve) => setTimeout(() => resolve(server.lose(lock, "broken")), 0));
+        if (ending === "assertHeld") lock.assertHeld();
+        if (ending === "abort") throw new DOMException("aborted", "AbortError");
+        if (ending !== "return") throw runInNewContext("Object.assign(new Error(), { name: 'AbortError' })");
+      });
+    }
+    const outcome = rejects(
+      caller(),
+      (error) => error instanceof LockLostError && / caller /.test(error.stack!),
+    );
+    await settle();
+    server.grant(server.take("acquire"));
+    await outcome;
+  });
+}

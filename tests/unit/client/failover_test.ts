@@ -158,7 +158,7 @@ Deno.test("Client.acquire that waits when its session ends waits on in the next 
 });
 
 Deno.test("Client.acquire whose session an outage has ended waits on while the store is still away", async () => {
-  const opened = await openAmong();
+  const opened = await openClient({ reconnect: true });
   const waiting = opened.client.acquire("a");
   opened.server.take("acquire");
   opened.server.cut();
@@ -177,8 +177,56 @@ Deno.test("Client.acquire whose session an outage has ended waits on while the s
   await refused;
 });
 
+for (const wait of [0, undefined]) {
+  Deno.test(`[I-15] Client.acquire asks each server once whether it reaches the store (wait: ${wait})`, async () => {
+    const { client, network, clock, server: first } = await openAmong();
+    const refuse = async () => {
+      network.server.refuse(network.server.take("acquire").id, "STORE_UNAVAILABLE");
+      await settle();
+      network.server.welcome();
+      await settle();
+    };
+    const refused = rejects(client.acquire("a", { wait }), { code: "STORE_UNAVAILABLE" });
+    for (const _server of URLS) await refuse();
+    await refused;
+    const next = client.acquire("a", { wait });
+    await refuse();
+    network.server.grant(network.server.take("acquire"));
+    equal((await next).held, true);
+    deepEqual(network.tried, ["one", "two", "three", "one", "two"]);
+    await clock.advance(5_000);
+    first.take("bye");
+  });
+}
+
+Deno.test("Client keeps its place in a queue at a server that has refused another request for want of its store", async () => {
+  const { client, network, clock, server: first } = await openAmong();
+  const [waiting, other] = [client.acquire("a"), client.acquire("b")];
+  const wait = first.take("acquire");
+  first.refuse(first.take("acquire").id, "STORE_UNAVAILABLE");
+  await settle();
+  network.server.welcome();
+  await settle();
+  network.server.grant(network.server.take("acquire"));
+  await clock.advance(10_000);
+  first.grant(wait);
+  await clock.advance(10_000);
+  deepEqual([(await waiting).held, (await other).held, first.received], [true, true, []]);
+});
+
+Deno.test("connect does not hold it against a server that the program was busy for longer than its patience", async () => {
+  const [network, clock] = [new ScriptedNetwork(), new HandClock()];
+  const opening = connectWith("distrilock://one", {}, { dial: network.dial, clock, random: () => 1 });
+  await settle();
+  const { server } = network;
+  clock.stall(15_000);
+  await clock.advance(1);
+  server.welcome();
+  await (await opening).close();
+});
+
 Deno.test("Client with unref keeps the process alive while the program waits for the store", async () => {
-  const opened = await openAmong();
+  const opened = await openClient({ reconnect: true });
   const { client, clock, network } = opened;
   const working = client.once("nightly", { every: "20h" }, () => "report");
   opened.server.take("acquire");

@@ -145,6 +145,24 @@ Deno.test("[P-18] A lock that the server vouches for lives through a stalled cli
   ok(lock.signal.aborted);
 });
 
+for (const [what, welcome] of [["grace", { grace: 1_000 }], ["guarantee", { validFor: 1_000 }]] as const) {
+  Deno.test(`[P-18] [I-12] A worker prolongs no ${what} of a stalled client that has not heard of a loss`, async () => {
+    const stage = new Stage();
+    stage.validFor = "validFor" in welcome ? welcome.validFor : undefined;
+    const client = await stage.connect("grace" in welcome ? welcome : {}, welcome);
+    const opened = { client, network: stage.network };
+    const [heard, lost] = [await grantedLock(opened, "a"), await grantedLock(opened, "b")];
+    stage.network.server.lose(heard, "broken");
+    await settle();
+    stage.isStalled = true;
+    await stage.fly(3_000);
+    ok(lost.held, "a loss that it has heard of ends no other lock");
+    stage.network.server.lose(lost, "store");
+    await stage.fly(1_000);
+    equal(lost.held, false);
+  });
+}
+
 Deno.test("A lock that the worker could not renew is lost, however busy the client was", async () => {
   const stage = new Stage();
   const client = await stage.connect();

@@ -52,6 +52,36 @@ Deno.test("[I-17] EtcdStore answers in time when etcd does not: tries, waits, re
   deepEqual(stage.etcd.keys("t/w/"), []);
 });
 
+Deno.test("[I-15] EtcdStore ends a session that waits when etcd is away for two leases, so that its client can go elsewhere", async () => {
+  await using stage = new FakeEtcdStage({ leaseMs: LEASE_MS });
+  await playOnStores(stage, "a 1 EX -> +a1\nb 1 EX ->");
+  stage.etcd.isDown = true;
+  stage.etcd.cut();
+  await pass(stage, 1.5 * LEASE_MS);
+  deepEqual(said(stage), ["lost a1 store"]);
+  await pass(stage, 0.5 * LEASE_MS);
+  deepEqual(said(stage), ["session-gone b"]);
+  stage.etcd.isDown = false;
+  await pass(stage, 1_000);
+  await stage.settle();
+  deepEqual([...stage.etcd.keys("t/h/"), ...stage.etcd.keys("t/w/")], []);
+});
+
+Deno.test("[I-6] EtcdStore needs a few transactions for each request of a session whose answers were lost together", async () => {
+  await using stage = new FakeEtcdStage();
+  await playOnStores(stage, "a 1 EX -> +a1");
+  const COUNT = 100;
+  let sent = 0;
+  stage.etcd.fate = () => ++sent <= COUNT ? "answer-lost" : "fine";
+  for (let request = 2; request < 2 + COUNT; request++) {
+    const wish = { session: "a" as SessionId, request, mode: "EX", names: [`n${request}`] } as const;
+    stage.home("a").acquire({ ...wish, waitMs: Infinity }, 0);
+  }
+  await stage.settle();
+  equal(said(stage).filter((words) => words.startsWith("granted")).length, COUNT);
+  ok(sent < 5 * COUNT, `${sent} transactions`);
+});
+
 Deno.test("EtcdStore tells nothing of locks while the member hangs from which it hears of them", async () => {
   await using stage = new FakeEtcdStage();
   await playOnStores(stage, "a 1 EX y -> +a1");
