@@ -358,6 +358,7 @@ export class Failover implements SessionEvents {
         const address = servers[(first + index) % servers.length]!;
         const patienceMs = index < servers.length - 1 ? NEXT_MS : ROUND_MS;
         const aloneMs = Math.min(roundMs / servers.length, patienceMs);
+        const dueMs = this.clock.now() + aloneMs;
         try {
           return await this.#attempt(
             { address, aloneMs, search, failures },
@@ -366,13 +367,11 @@ export class Failover implements SessionEvents {
         } catch (error) {
           if (search.signal.reason === FOUND) return;
           if (search.signal.aborted || !(error instanceof ConnectionError)) throw error;
+          // The time for which the program was too busy to hear an answer does not count.
+          untilMs += Math.max(0, this.clock.now() - dueMs);
         }
       }
       const error = together(failures);
-      // So late only if the program was busy: then the servers have not had their time.
-      if (this.clock.now() > untilMs + NEXT_MS && this.#rounds === 0) {
-        untilMs = this.clock.now() + connectTimeoutMs;
-      }
       const leftMs = untilMs - this.clock.now();
       const isVain = [...failures.values()].every((failure) => isLasting(failure, !!this.#last));
       if (isVain || leftMs < ROUND_MS_MIN) throw error;

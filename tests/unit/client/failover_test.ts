@@ -219,7 +219,7 @@ Deno.test("connect does not hold it against a server that the program was busy f
   const opening = connectWith("distrilock://one", {}, { dial: network.dial, clock, random: () => 1 });
   await settle();
   const { server } = network;
-  clock.stall(15_000);
+  clock.stall(10_000);
   await clock.advance(1);
   server.welcome();
   await (await opening).close();
