@@ -214,6 +214,7 @@ Deno.test("[P-104] EtcdStore refuses no try for a slot while one is free", async
   // The revision of the answer is one of which no watch tells.
   stage.etcd.transact({ when: [], then: [{ do: "put", key: "other", value: "" }], otherwise: [] });
   deepEqual(await stage.acquire(A, 2, TRY_SLOT), []);
+  stage.etcd.isHeldBack = false;
   stage.etcd.tell();
   await stage.until("granted a2");
 });
