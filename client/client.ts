@@ -104,7 +104,7 @@ export class Requester {
    *
    * When the session ends or the server leaves service, the request is repeated in the next session, at the
    * end of the queue there. `wait` keeps counting. The same happens when it was decided during an outage, and
-   * has ended since. When a server does not reach its store, a client without locks asks the others first.
+   * has ended since.
    *
    * With `await using`, the end of the block reports no loss of the lock. Call `assertHeld` in the last line
    * of the block, or use {@link request}.
@@ -143,7 +143,7 @@ export class Requester {
     const isWaiting = wait === undefined || wait > 0;
     const left = () => wait && Math.max(0, Math.ceil(startMs + wait - clock.now()));
     let hasMoved = false;
-    for (let leftMs = wait, failures = 0, passed = 0;; leftMs = left()) {
+    for (let leftMs = wait, failures = 0;; leftMs = left()) {
       // With a session, requests are sent in the order in which they were made: do not await then.
       let session = this.#failover.current;
       if (session === undefined) {
@@ -167,11 +167,8 @@ export class Requester {
         }
         // It ended before its caller heard of it: during an outage ([P-25]), or by `releaseAll`.
         if (error.code === "NOT_HELD" && !(error instanceof LockLostError)) continue;
-        if (error.code === "STORE_UNAVAILABLE") {
-          const hasTime = isWaiting ? left() !== 0 : clock.now() < startMs + ANSWER_MS / 2;
-          if (passed++ < this.#failover.passOver(session) && hasTime) continue;
-          if (!hasMoved || leftMs === 0) throw error;
-          // A wait goes on that an outage has ended: the store may be away for longer than its session lived.
+        // A wait goes on that an outage has ended: the store may be away for longer than its session lived.
+        if (hasMoved && error.code === "STORE_UNAVAILABLE" && leftMs !== 0) {
           await keepingAlive(clock, pause(clock, backoffMs(failures++, Math.random()), signal));
           continue;
         }

@@ -28,6 +28,9 @@ import type {
 } from "./protocol/messages.ts";
 import type { OpenTransport, Renewer, Transport, TransportEvents } from "./transport/transport.ts";
 
+/** The cause of the end of a connection that this client has given up. */
+export const SILENCE = new Error("the server did not answer");
+
 /** Listens to a connection. Neither method may throw. */
 export interface ConnectionListener {
   /** Handles a message. */
@@ -92,11 +95,16 @@ export class Connection implements TransportEvents {
       this.#silentBeats = this.#wasHeard ? 0 : this.#silentBeats + 1;
       this.#wasHeard = false;
       if (this.#silentBeats === SILENT_BEATS_MAX) {
-        return this.#break(`nothing was heard of the server for ${SILENT_BEATS_MAX * beatMs} ms`);
+        return this.giveUp(`nothing was heard of the server for ${SILENT_BEATS_MAX * beatMs} ms`);
       }
       this.watch(clock, beatMs, ask);
       if (this.#silentBeats === 1) ask();
     });
+  }
+
+  /** Closes the connection of a server that does not answer, and tells the listener. */
+  giveUp(why: string): void {
+    this.#break(why, { cause: SILENCE });
   }
 
   /** Ends the {@link watch}. */

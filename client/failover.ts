@@ -6,7 +6,6 @@
  * ```text
  * CONNECTED → SEARCHING [onEnded]      its session has ended; its locks are lost
  * CONNECTED → SEARCHING [onDraining]   its server leaves service; the session lives on for its locks
- * CONNECTED → SEARCHING [passOver]     its server does not reach the store; the session lives on for its waits
  * CONNECTED → CONNECTED [#resume]      the connection was lost, and the session resumed over another one
  * SEARCHING → CONNECTED [#search]      a server answered
  * SEARCHING → CLOSED    [#search]      no server supports its protocol any more
@@ -24,6 +23,7 @@
 import { abortingWith, onAbort } from "./abort.ts";
 import type { Dial } from "./address.ts";
 import { type Clock, keepingAlive } from "./clock.ts";
+import { SILENCE } from "./connection.ts";
 import { ConnectionError, LockError } from "./errors.ts";
 import { STOP_MS_MAX } from "./lease.ts";
 import type { Lock } from "./lock.ts";
@@ -197,7 +197,7 @@ export class Failover implements SessionEvents {
     let waiter!: Waiter;
     const promise = new Promise<Session | undefined>((resolve, reject) => waiter = { turn, resolve, reject });
     const ms = Math.min(limitMs, this.#options.connectTimeoutMs);
-    const cancel = this.clock.after(ms, () => waiter.resolve(undefined));
+    const cancel = this.#afterSilence(ms, () => waiter.resolve(undefined));
     const unlisten = onAbort(signal, () => waiter.reject(signal!.reason));
     this.#waiters.add(waiter);
     try {
@@ -232,27 +232,6 @@ export class Failover implements SessionEvents {
   /** Whether requests that ended with `session` may be repeated in another one. */
   hasLeft(session: Session): boolean {
     return this.#options.reconnect && this.#end === undefined && this.current !== session;
-  }
-
-  /**
-   * Leaves a session without locks whose server does not reach the store, since another server may. Returns
-   * the number of others; 0 if the session stays.
-   */
-  passOver(session: Session): number {
-    const { servers, reconnect } = this.#options;
-    if (session === this.current && session.locks.size === 0 && reconnect && servers.length > 1) {
-      this.#leave(this.#current!);
-      this.#run(this.#closeWhenIdle(session));
-    }
-    return this.hasLeft(session) ? servers.length - 1 : 0;
-  }
-
-  async #closeWhenIdle(session: Session): Promise<void> {
-    do await pause(this.clock, ROUND_MS, this.#closing.signal); while (
-      !session.isIdle && session.end === undefined
-    );
-    this.#entries.delete(session);
-    await session.close(FOUND);
   }
 
   /** Starts a watch; rejected when its session refuses it or ends first. */
@@ -291,7 +270,7 @@ export class Failover implements SessionEvents {
     if (entry === undefined || this.#end !== undefined) return;
     this.#tellDisconnected(entry, error, true);
     const search = abortingWith(this.#closing.signal);
-    this.#run(this.#resume(entry, search).finally(() => search.abort()));
+    this.#run(this.#resume(entry, search, error).finally(() => search.abort()));
   }
 
   /** Called by sessions alone. */
@@ -352,23 +331,20 @@ export class Failover implements SessionEvents {
   async #search(search: AbortController, untilMs: number = Infinity): Promise<void> {
     const { servers, connectTimeoutMs } = this.#options;
     const failures: Failures = new Map();
-    for (let roundMs = connectTimeoutMs;; this.#rounds++) {
+    for (let roundMs = connectTimeoutMs, isChoosy = servers.length > 1;; this.#rounds++, isChoosy = false) {
       const first = this.#next;
       for (let index = 0; index < servers.length; index++) {
         const address = servers[(first + index) % servers.length]!;
         const patienceMs = index < servers.length - 1 ? NEXT_MS : ROUND_MS;
         const aloneMs = Math.min(roundMs / servers.length, patienceMs);
-        const dueMs = this.clock.now() + aloneMs;
         try {
           return await this.#attempt(
             { address, aloneMs, search, failures },
-            (open, signal) => this.#enter({ address, search }, open, signal),
+            (open, signal) => this.#enter({ address, search, isChoosy }, open, signal),
           );
         } catch (error) {
           if (search.signal.reason === FOUND) return;
           if (search.signal.aborted || !(error instanceof ConnectionError)) throw error;
-          // The time for which the program was too busy to hear an answer does not count.
-          untilMs += Math.max(0, this.clock.now() - dueMs);
         }
       }
       const error = together(failures);
@@ -382,17 +358,30 @@ export class Failover implements SessionEvents {
     }
   }
 
-  /** Opens a session at a server, and makes it the current one. */
+  /**
+   * Opens a session at a server, and makes it the current one. `isChoosy`: unless the server does not reach
+   * its store, which another one may ([P-106]).
+   */
   async #enter(
-    { address, search }: { readonly address: URL; readonly search: AbortController },
+    { address, search, isChoosy }: {
+      readonly address: URL;
+      readonly search: AbortController;
+      readonly isChoosy: boolean;
+    },
     openTransport: OpenTransport,
     signal: AbortSignal,
   ): Promise<void> {
-    const options = { ...this.#options.introduction, clock: this.clock, events: this };
+    const options = {
+      ...this.#options.introduction,
+      clock: this.clock,
+      events: this,
+      hasOthers: this.#options.servers.length > 1,
+    };
     const session = await Session.open(openTransport, options, signal);
-    if (signal.aborted) {
-      await session.close(new ConnectionError("Cannot go on with the session: it is not needed any more"));
-      throw signal.reason;
+    if (signal.aborted || (isChoosy && session.hello.storeAway)) {
+      this.#run(session.close(FOUND));
+      signal.throwIfAborted();
+      throw new ConnectionError("it does not reach its store", { code: "STORE_UNAVAILABLE" });
     }
     search.abort(FOUND);
     const entry = { session, address, sinceMs: this.clock.now() };
@@ -415,11 +404,13 @@ export class Failover implements SessionEvents {
    * Tries the servers until a session without a connection is resumed or has ended: its grace is over, or a
    * server said that it is gone. In a cluster every daemon can resume it.
    */
-  async #resume(entry: Entry, search: AbortController): Promise<void> {
+  async #resume(entry: Entry, search: AbortController, why: ConnectionError): Promise<void> {
     const { session, address: home } = entry;
     const { servers, reconnect } = this.#options;
     // Another daemon of the directory continues the session once this one has ended.
     const places = [home, ...servers.filter((address) => address !== home)];
+    // A daemon that was silent would take the time that the locks have left.
+    if (why.cause === SILENCE && session.hello.guarantee === "quorum") places.push(places.shift()!);
     const rounds = this.#rounds;
     const delayMs = (round: number) => Math.min(this.#delayMs(round), RESUME_MS_MAX);
     if (rounds > 0) await pause(this.clock, delayMs(rounds - 1), search.signal);
@@ -486,7 +477,7 @@ export class Failover implements SessionEvents {
     };
     let stop = () => {};
     const silence = new Promise<never>((_resolve, reject) =>
-      stop = this.clock.after(aloneMs, () => {
+      stop = this.#afterSilence(aloneMs, () => {
         const why = `no answer within ${Math.round(aloneMs)} ms`;
         const message = `Cannot connect to ${shownAddress(address)}: ${why}`;
         reject(fail(new ConnectionError(message, { code: "UNREACHABLE" })));
@@ -505,6 +496,19 @@ export class Failover implements SessionEvents {
     })();
     this.#run(attempt.catch(() => {}));
     await Promise.race([attempt, silence]).finally(stop);
+  }
+
+  /**
+   * Calls `giveUp` after `ms`; returns the function that prevents that. If the timer is late, the program was
+   * too busy to hear an answer: then the server has one more second.
+   */
+  #afterSilence(ms: number, giveUp: () => void): () => void {
+    const lateMs = this.clock.now() + ms + ROUND_MS_MIN;
+    let cancel = this.clock.after(ms, () => {
+      if (this.clock.now() < lateMs) giveUp();
+      else cancel = this.clock.after(NEXT_MS, giveUp);
+    });
+    return () => cancel();
   }
 
   async #moveWatch(watch: StandingWatch, session: Session): Promise<void> {

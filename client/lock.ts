@@ -262,6 +262,11 @@ export interface LockSession {
   validMs(): number;
   /** Asks the server to confirm the locks. */
   prove(): Promise<void>;
+  /**
+   * Moves the session to another server of its cluster after `ms`, if it can be moved. Returns the function
+   * that prevents that.
+   */
+  expectAnswer(ms: number): () => void;
   /** Reports that the release of a disposed lock failed. */
   releaseFailed(lock: Lock, error: LockError): void;
 }
@@ -272,6 +277,8 @@ const INSPECT = Symbol.for("nodejs.util.inspect.custom");
 /** How long {@link Lock.markDone} tries while the store does not answer, and how often, in milliseconds. */
 const RECORD_MS = 30_000;
 const RECORD_PAUSE_MS = 500;
+/** A renewal is overdue after a sixth of the `ttl`, but not sooner than this, in milliseconds. */
+const OVERDUE_MS_MIN = 1_000;
 
 /** A {@link Lock}, with the methods that only its session may call. */
 class SessionLock implements Lock {
@@ -299,6 +306,8 @@ class SessionLock implements Lock {
   /** True when the lock expired by our own clock: the server may still hold it for us. */
   #isForsaken = false;
   #released: Promise<void> | undefined;
+  /** Stops the timer of {@link lapse}. */
+  #stopRelease = () => {};
 
   /** @param sinceMs A time by the clock that is not later than the grant. */
   constructor(grant: GrantAnswer, locks: Locks, options: AcquireOptions, sinceMs: number) {
@@ -483,6 +492,7 @@ class SessionLock implements Lock {
 
   /** Marks the lock as lost: the server has ended it. Does nothing after a release that came in time. */
   lose(reason: LossReason, details: LossDetails = {}): void {
+    this.#stopRelease();
     this.#isForsaken = false;
     if (!this.#held && !this.earlierEnds.has(reason)) return;
     this.#end();
@@ -496,11 +506,12 @@ class SessionLock implements Lock {
   lapse(cause: unknown): void {
     if (!this.#held) return;
     this.#over("store", cause);
-    this.#session.clock.after(STOP_MS_MAX, () => void this.release());
+    this.#stopRelease = this.#session.clock.after(STOP_MS_MAX, () => void this.release());
   }
 
   /** Records that the server was asked to release the lock. It may be asked again if `answer` is rejected. */
   releasing(answer: Promise<unknown>): void {
+    this.#stopRelease();
     this.#end();
     // By our clock its time was not over, nor that for which the store has vouched.
     const isVouched = this.#session.validMs() < Infinity;
@@ -588,6 +599,9 @@ class SessionLock implements Lock {
   async #renew(ttl: number | undefined): Promise<void> {
     const sentMs = this.#session.clock.now();
     const asked = this.#lease.renewing(ttl);
+    // The silence that ends a connection may be longer than the lock lives.
+    const lifeMs = this.#lease.renewedLifeMs;
+    const stop = lifeMs && this.#session.expectAnswer(Math.max(Math.round(lifeMs / 6), OVERDUE_MS_MIN));
     try {
       await this.#ask("renew", { ttl }, ({ expires, expiresIn }) => {
         if (!this.#held) return;
@@ -598,6 +612,8 @@ class SessionLock implements Lock {
     } catch (error) {
       this.#lease.notRenewed(error, asked);
       throw error;
+    } finally {
+      if (stop) stop();
     }
   }
 

@@ -48,6 +48,8 @@ export interface SessionOptions {
   readonly graceMs?: number | undefined;
   readonly clock: Clock;
   readonly events: SessionEvents;
+  /** Whether the client knows other servers. */
+  readonly hasOthers?: boolean;
 }
 
 /** Listens to the state of a session. None of these methods may throw. */
@@ -178,6 +180,12 @@ export class Session implements ConnectionListener, LockSession {
       this.#hearTime(answer);
       this.#proved(sentMs, answer.validFor);
     }).answer;
+  }
+
+  expectAnswer(ms: number): () => void {
+    const connection = this.#connection;
+    if (!this.#identity || !this.#options.hasOthers || this.hello.guarantee !== "quorum") return () => {};
+    return this.clock.after(ms, () => connection?.giveUp(`a renewal was not answered within ${ms} ms`));
   }
 
   releaseFailed(lock: Lock, error: LockError): void {

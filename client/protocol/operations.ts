@@ -78,6 +78,8 @@ export const OPERATIONS = {
        * otherwise: see [P-18]. Absent: as long as the session lives.
        */
       validFor: "ms?",
+      /** True when the daemon does not reach its store now: see [P-106]. */
+      storeAway: "true?",
       /**
        * How long the session outlives its connection, in ms: at most the requested time. Absent: not at all.
        */

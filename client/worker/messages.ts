@@ -36,9 +36,7 @@ export type Order =
 export type Report =
   | { readonly is: "opened"; readonly id: ConnectionId }
   | { readonly is: "failed"; readonly id: ConnectionId; readonly error: PlainError }
-  | { readonly is: "message"; readonly id: ConnectionId; readonly frame: string }
-  /** The last message told of a loss. */
-  | { readonly is: "loss"; readonly id: ConnectionId }
+  | { readonly is: "message"; readonly id: ConnectionId; readonly frame: string; readonly isLoss: boolean }
   | { readonly is: "closed"; readonly id: ConnectionId; readonly error: PlainError | undefined }
   /**
    * A renewal succeeded that was sent at that time, by the client's clock. Only where memory cannot be

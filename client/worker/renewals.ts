@@ -88,8 +88,8 @@ export class RenewalWorker {
       held.transport = await openTransport({
         onMessage: (frame) => {
           const { unheardLosses } = held.renewals;
-          if (!held.renewals.take(frame)) port.post({ is: "message", id, frame });
-          if (held.renewals.unheardLosses > unheardLosses) port.post({ is: "loss", id });
+          if (held.renewals.take(frame)) return;
+          port.post({ is: "message", id, frame, isLoss: held.renewals.unheardLosses > unheardLosses });
         },
         onClose: (cause) => this.#ended(id, held, cause),
       });
@@ -224,7 +224,8 @@ export class Renewals {
     // The client handles invalid messages.
     if (message === undefined || message === "ignored") return false;
     if ("push" in message) {
-      if (message.push === "lost") this.unheardLosses++;
+      // The client knows by its own clock when the time of a lock is over.
+      if (message.push === "lost" && !["expired", "max-hold"].includes(message.reason)) this.unheardLosses++;
       if (message.push !== "ping") return false;
       this.#ask({ id: ++this.#lastId, op: "ping" });
       return true;

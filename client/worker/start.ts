@@ -184,9 +184,9 @@ class WorkerTransport implements Transport, Renewer {
       case "failed":
         return this.#onSettled(errorOf(report.error));
       case "message":
+        // Before the listeners of the lock are called, which may keep this thread busy.
+        if (report.isLoss) this.#connections.post({ do: "heard", id: this.#id });
         return this.#events.onMessage(report.frame);
-      case "loss":
-        return this.#connections.post({ do: "heard", id: this.#id });
       case "closed":
         this.#events.onClose(report.error && errorOf(report.error));
         return this.#slots.clear();

@@ -54,6 +54,7 @@ __version__ = "0.1.0"
 
 PORT = 13123
 ANSWER_SECONDS = 2.0  # how long after its end the answer to a wait may come
+OVERDUE_SECONDS_MIN = 1.0  # a renewal is overdue after a sixth of the `ttl`, but not sooner than this
 RESUME_SECONDS_MAX = 1.0  # longest pause between two attempts to connect
 SLICE_SECONDS = 2.0  # how often the thread reads the clock: its timers stand still while the machine sleeps
 BESIDE_SECONDS = 1.0  # after that long a silence of a server the next one is tried, too
@@ -322,18 +323,10 @@ class Client:
                     raise LockTimeout(str(error), "TIMEOUT", blockedBy=error.blocked_by) from error
                 raise
             except LockError as error:
-                if error.code == "STORE_UNAVAILABLE" and not taken:
-                    # Other servers may reach the store.
-                    others = len(self._servers) - 1
-                    session.is_draining |= others > 0 and not session._locks
-                    has_time = _now() < (due + ANSWER_SECONDS / 2 if wait == 0 else until)
+                # A wait goes on that an outage has ended: the store may be away for longer than its session lived.
+                if has_moved and error.code == "STORE_UNAVAILABLE" and not taken and _now() < until:
+                    time.sleep(_backoff(failures))
                     failures += 1
-                    if session.is_draining and failures <= others and has_time:
-                        continue
-                    if not has_moved or _now() >= until:
-                        raise
-                    # A wait goes on that an outage has ended: the store may be away for longer than its session.
-                    time.sleep(_backoff(failures - 1))
                     continue
                 # Decided by the end of its session, or of its server: the next one is asked. Or it ended while
                 # there was no connection, and nobody was told how [P-25].
@@ -443,6 +436,7 @@ class Lock:
         self._until = _end_of(_now() if self._is_late else sent, life)
         self._renew_at = sent + self._ttl / 3
         self._last_change = 0
+        self._renewal: Optional[_Request] = None  # the oldest one without an answer, or the last one
         session.keep(self._id, self)
 
     def __repr__(self) -> str:
@@ -584,6 +578,8 @@ class Lock:
 
         def send() -> None:
             self._session.put(request)
+            if self._renewal is None or self._renewal.id not in self._session._requests:
+                self._renewal = request
             if ttl:
                 self._last_change = request.id
                 # The server may count the new life before its answer comes.
@@ -968,8 +964,6 @@ class _Session:
             return
         if now >= self.alive_until:
             return self.finish(_gone(self.refusal() or "nothing was heard of the server"))
-        if self.is_draining and not self.is_closing and self._is_idle():
-            self.leave()
         times = [self.alive_until]
         for lock in list(self._locks.values()):
             lock._look()
@@ -982,6 +976,12 @@ class _Session:
                 if lock._renew_at <= now:
                     lock._ask_to_renew()
                 times.append(lock._renew_at)
+                # The silence that ends a connection may be longer than the lock lives.
+                if lock._renewal is not None and lock._renewal.id in self._requests and self._can_move():
+                    sent = max(lock._renewal.sent, self._opened)
+                    times.append(sent + max(lock._ttl / 6, OVERDUE_SECONDS_MIN))
+                    if times[-1] <= now:
+                        raise TimeoutError("a renewal was not answered in time")
             times.append(lock._end())
         while self._lost and self._lost[0][0] <= now:
             self.put(_Request("release", {"lock": self._lost.popleft()[1]}))
@@ -989,14 +989,15 @@ class _Session:
         if self._socket is not None:
             silent_at = self._heard + SILENT_BEATS_MAX * self._beat
             if now >= silent_at:
-                raise ConnectionResetError("nothing was heard of the server")
+                raise TimeoutError("nothing was heard of the server")
             if now >= self._ping_at:
                 self.ping()
             times += [silent_at, self._ping_at]
         self.due = min(time for time in times if time > now)
 
-    def _is_idle(self) -> bool:
-        return not (self._locks or self._lost or any(one.op != "ping" for one in self._requests.values()))
+    def _can_move(self) -> bool:
+        """Tells whether another server can continue the session while this one has it."""
+        return "secret" in self.hello and self.hello["guarantee"] == "quorum" and len(self._client._servers) > 1
 
     def _prove(self, answer: Message, sent: float) -> None:
         """Notes a sign of life that was asked for at `sent`."""
@@ -1011,13 +1012,17 @@ class _Session:
         """
         client = self._client
         places = [self._address, *(one for one in client._servers if one != self._address)]
+        if isinstance(cause, TimeoutError) and self.hello["guarantee"] == "quorum":
+            places.append(places.pop(0))  # A daemon that was silent would take the time that the locks have left.
         attempts: List[_Attempt] = []
         count, next_at = 0, 0.0
         try:
             while True:
                 self._look_at_clocks()
                 until = client._connect_until if cause is None else self.alive_until
-                if client._is_closed or _now() >= until or (cause is not None and self._is_idle()):
+                is_asked = any(one.op != "ping" for one in self._requests.values())
+                is_idle = not (self._locks or self._lost or is_asked)
+                if client._is_closed or _now() >= until or (cause is not None and is_idle):
                     self.finish(_gone(str(cause or "no server was reached")))
                 if self.end is not None:
                     return
@@ -1099,6 +1104,11 @@ class _Session:
         answer = json.loads(line)
         if not answer["ok"]:
             raise _error(answer["error"])
+        # Another server may reach the store [P-106]. In the second round any is taken.
+        is_choosy = not self.hello and len(self._client._servers) > 1 and attempt.address not in self.failures
+        if is_choosy and answer.get("storeAway"):
+            connection.sendall(b'{"id": 1, "op": "bye"}\n')
+            raise LockError("it does not reach its store", "STORE_UNAVAILABLE")
         self._socket, self._address = connection, attempt.address
         self._opened = self._heard = _now()
         self.failures.clear()

@@ -757,7 +757,8 @@ class FakeServer:
         limits = {"frameBytesMax": 65_536}
         hello = {"session": "s", "guarantee": "nfs", "limits": limits, "heartbeatMs": 0, **self.hello}
         grant = {"name": "a", "mode": "EX", "token": 7, "guarantee": "nfs"}
-        with self.listener, connection, connection.makefile("rb") as lines:
+        # A client may leave before it has read an answer.
+        with contextlib.suppress(ConnectionError), self.listener, connection, connection.makefile("rb") as lines:
             for line in lines:
                 request = json.loads(line)
                 self.heard.put(request["op"])
@@ -817,20 +818,28 @@ class ClockTest(unittest.TestCase):
             heard = [server.heard.get() for _ in range(4)]
             self.assertEqual(heard, ["hello", "acquire", "release", "release"])
 
-    def test_next_server_is_asked_when_one_does_not_reach_its_store(self) -> None:
-        for wait in (0, None):
-            with FakeServer({"heartbeatMs": 100}) as cut_off, FakeServer({}) as other:
-                cut_off.before["acquire"] = lambda: "STORE_UNAVAILABLE"
-                with distrilock.connect([cut_off.url, other.url]) as client:
-                    self.assertTrue(client.acquire("a", wait=wait).held)
-                    while cut_off.heard.get(timeout=PATIENCE) != "bye":
-                        pass
+    def test_next_server_is_taken_when_one_does_not_reach_its_store(self) -> None:
+        with FakeServer({"storeAway": True}) as cut_off, FakeServer({}) as other:
+            with distrilock.connect([cut_off.url, other.url]) as client:
+                self.assertTrue(client.acquire("a", wait=0).held)
+            self.assertEqual([other.heard.get() for _ in range(2)], ["hello", "acquire"])
+        with FakeServer({"storeAway": True}) as only, distrilock.connect(only.url) as client:
+            self.assertTrue(client.ask("status")["ok"])
+
+    def test_session_goes_on_at_another_server_of_a_cluster_when_a_renewal_is_overdue(self) -> None:
+        hello = {"guarantee": "quorum", "grace": 600_000, "secret": "x"}
+        locks = [{"lock": 2, "name": "a", "mode": "EX", "token": 7}]
+        with FakeServer(hello) as silent, FakeServer({**hello, "resumed": True, "locks": locks}) as other:
+            with distrilock.connect([silent.url, other.url], grace=600) as client:
+                lock = client.acquire("a", ttl=6)
+                silent.is_silent = True
+                self.assertEqual([other.heard.get(timeout=PATIENCE) for _ in range(2)], ["hello", "renew"])
+                self.assertTrue(lock.release())
 
     def test_wait_that_an_outage_has_ended_goes_on_while_the_store_is_away(self) -> None:
         with FakeServer({}) as first, FakeServer({}) as second:
             first.before["acquire"] = lambda: "DRAINING"
             with distrilock.connect([first.url, second.url]) as client:
-                client._servers = [distrilock._address(second.url)]
                 refusals = iter(["STORE_UNAVAILABLE"] * 3 + [None, "STORE_UNAVAILABLE"])
                 second.before["acquire"] = lambda: next(refusals)
                 self.assertTrue(client.acquire("a").held)

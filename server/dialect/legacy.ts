@@ -457,12 +457,12 @@ function definition(id: number, name: string, fields: readonly Field[]): number[
 
 /** Encodes a struct of numbers, texts, and encoded values. */
 function struct(fields: readonly (number | string | readonly number[])[]): number[] {
-  const bytes: number[] = [];
+  let bytes: number[] = [];
   let step = 1;
   for (const field of fields) {
     if (field === 0 || field === "") step++;
     else {
-      bytes.push(step, ...(typeof field === "number" ? number(field) : encoded(field)));
+      bytes = bytes.concat(step, typeof field === "number" ? number(field) : encoded(field));
       step = 1;
     }
   }

@@ -262,6 +262,7 @@ export class NativeConversation implements Conversation, SessionListener {
       now: this.#wallMs,
       grace: graceMs || undefined,
       validFor: validForMs,
+      storeAway: sessions.store.available ? undefined : true,
       ...more,
     });
   }

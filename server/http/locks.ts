@@ -53,7 +53,6 @@ export interface HttpLock {
 
 /** The caller of an acquire. */
 export interface Asker extends HttpClient {
-  /** Aborted when the client has disconnected. */
   readonly signal: AbortSignal;
   /** Identifies repetitions of the same request. */
   readonly idempotencyKey?: string | undefined;
@@ -439,6 +438,8 @@ export class HttpSession implements SessionListener {
   readonly id: string;
   readonly #parts: HttpSessionParts;
   readonly #subject: string;
+  /** Whose time its commands take. It never changes, so that they keep their order. */
+  readonly #account: string;
   readonly #onLoss: (lock: number | "all") => void;
   readonly #asked = new Map<number, Asked>();
   /** Resolves to whether a session of a dead daemon was found. Rejects with a {@link Refusal}. */
@@ -461,6 +462,7 @@ export class HttpSession implements SessionListener {
   ) {
     this.#parts = parts;
     this.#subject = caller.subject;
+    this.#account = caller.account;
     this.#onLoss = onLoss;
     const { sessions, turn } = parts;
     if (before !== undefined) this.continued = this.#continue(before, caller);
@@ -526,17 +528,17 @@ export class HttpSession implements SessionListener {
     question: Question,
     read = (effect: EffectOf<T>) => effect as R,
   ): Promise<R> {
-    const session = this.#session;
-    if (!session) throw this.ending ?? lockEnded();
+    if (!this.#session) throw this.ending ?? lockEnded();
     const request = ++this.lastRequest;
     const { promise, resolve, reject } = Promise.withResolvers<R>();
     this.#asked.set(request, { wanted, resolve: (effect) => resolve(read(effect as EffectOf<T>)), reject });
     // The client may disconnect before the answer.
     promise.catch(() => {});
-    const isVital = question.op === "renew" || question.op === "release";
+    // Not what can wait: its cancel must not overtake it.
+    const isVital = "lock" in question && question.op !== "convert";
     // Bound, so that it stays in the trace of its request.
     const work = AsyncLocalStorage.bind(() => this.#session?.do({ ...question, id: request } as Command));
-    this.#parts.serve(httpClient(session.access.account, { isVital }), work);
+    this.#parts.serve(httpClient(this.#account, { isVital }), work);
     return promise;
   }
 
@@ -607,6 +609,8 @@ export async function askOnce<T extends AnswerType, R = EffectOf<T>>(
   ...asked: Parameters<typeof HttpSession.prototype.ask<T, R>>
 ): Promise<R> {
   const session = new HttpSession(parts, client);
+  // A command that still waits for its turn is then left out.
+  client.signal?.addEventListener("abort", () => session.end());
   try {
     return await session.ask(...asked);
   } finally {

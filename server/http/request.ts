@@ -50,7 +50,7 @@ export class HttpRequest {
   caller!: Access;
   /** Called when the answer did not reach the client. */
   onUnsent: (() => void) | undefined;
-  readonly #body: IncomingMessage | undefined;
+  readonly #body: Promise<Uint8Array> | undefined;
   readonly #left = new AbortController();
   /** Aborted when the client has disconnected before its answer. */
   readonly signal = this.#left.signal;
@@ -59,7 +59,7 @@ export class HttpRequest {
   constructor(
     { method, url, headers, peer, body }: Pick<HttpRequest, "method" | "headers" | "peer"> & {
       readonly url: string;
-      readonly body?: IncomingMessage | undefined;
+      readonly body?: Promise<Uint8Array> | undefined;
     },
   ) {
     const at = url.indexOf("?");
@@ -73,7 +73,7 @@ export class HttpRequest {
 
   /** The client with its profile for others: the host is its address, unless a request names another one. */
   get client(): HttpClient {
-    return { caller: this.caller, profile: { name: "http", host: this.peer } };
+    return { caller: this.caller, profile: { name: "http", host: this.peer }, signal: this.signal };
   }
 
   /** Records that the connection has finished this request. */
@@ -102,7 +102,7 @@ export class HttpRequest {
    * Source: RFC 9110 sections 8.3 (Content-Type), 15.5.14 (413) and 15.5.16 (415).
    */
   async bodyFields(limits: Limits): Promise<Fields> {
-    const bytes = this.#body && await readBytes(this.#body, limits);
+    const bytes = this.#body && await inTime(this.#body, limits.helloTimeoutMs);
     if (!bytes?.length) return {};
     const [type = ""] = (this.headers.get("content-type") ?? "").split(";", 1);
     // Types that a page may send without a preflight request (forms, plain text) are refused, so no page of
@@ -128,33 +128,44 @@ export class HttpRequest {
 
 const UTF_8 = new TextDecoder("utf-8", { fatal: true });
 
-async function readBytes(
-  body: IncomingMessage,
-  { frameBytesMax, helloTimeoutMs }: Limits,
-): Promise<Uint8Array> {
+/**
+ * Reads a body into one buffer, whether or not a route wants it: the stream would keep an object for each
+ * chunk, which may have one byte. Rejects with a {@link Refusal}, which need not be handled.
+ */
+export function readBody(body: IncomingMessage, frameBytesMax: number): Promise<Uint8Array> {
   const { promise, resolve, reject } = Promise.withResolvers<Uint8Array>();
-  const tooLong = () =>
-    badRequest(`Cannot read the body: it is longer than frameBytesMax, ${frameBytesMax} bytes`, 413);
-  if (Number(body.headers["content-length"] ?? 0) > frameBytesMax) throw tooLong();
-  const cutOff = () => badRequest("Cannot read the body: it was cut off");
-  if (body.destroyed) throw cutOff();
-  const chunks: Uint8Array[] = [];
-  let length = 0;
-  body.on("data", (chunk: Uint8Array) => {
-    length += chunk.length;
-    if (length <= frameBytesMax) chunks.push(chunk);
-    else reject(tooLong());
-  });
-  body.on("end", () => resolve(Buffer.concat(chunks)));
+  promise.catch(() => {});
+  let [bytes, length] = [Buffer.alloc(0), 0];
+  const refuse = () => {
+    reject(badRequest(`Cannot read the body: it is longer than frameBytesMax, ${frameBytesMax} bytes`, 413));
+    // The rest is dropped.
+    body.off("data", add).resume();
+  };
+  const add = (chunk: Uint8Array) => {
+    const end = length + chunk.length;
+    if (end > frameBytesMax) return refuse();
+    if (end > bytes.length) bytes = Buffer.concat([bytes], Math.min(2 * end, frameBytesMax));
+    bytes.set(chunk, length);
+    length = end;
+  };
+  body.on("data", add);
+  body.on("end", () => resolve(bytes.subarray(0, length)));
   body.on("close", () => {
-    if (!body.readableEnded) reject(cutOff());
+    if (!body.readableEnded) reject(badRequest("Cannot read the body: it was cut off"));
   });
+  if (Number(body.headers["content-length"] ?? 0) > frameBytesMax) refuse();
+  return promise;
+}
+
+/** Resolves to a body, or rejects with a {@link Refusal} when it has not come after `ms`. */
+async function inTime(body: Promise<Uint8Array>, ms: number): Promise<Uint8Array> {
+  const late = Promise.withResolvers<never>();
   const timer = setTimeout(() => {
-    const message = `Cannot read the body: it did not come within ${helloTimeoutMs} ms`;
-    reject(new Refusal({ code: "TIMEOUT", message }));
-  }, helloTimeoutMs);
+    const message = `Cannot read the body: it did not come within ${ms} ms`;
+    late.reject(new Refusal({ code: "TIMEOUT", message }));
+  }, ms);
   try {
-    return await promise;
+    return await Promise.race([body, late.promise]);
   } finally {
     clearTimeout(timer);
   }
@@ -165,6 +176,8 @@ export interface HttpClient {
   readonly caller: Access;
   /** Its profile for others. */
   readonly profile: ClientProfile | undefined;
+  /** Aborted when it has disconnected. */
+  readonly signal?: AbortSignal;
 }
 
 /** Authenticates a request by its access key, once. */

@@ -26,7 +26,14 @@ import {
 import { type Client, type Connections, httpClient, type HttpConnection } from "../transport/connections.ts";
 import { acceptWebSocket, upgradeFault } from "../transport/websocket.ts";
 import { problemAnswer } from "./problem.ts";
-import { accessFor, type Answer, HttpRequest, type PageGuard, PREFLIGHT_ANSWER } from "./request.ts";
+import {
+  accessFor,
+  type Answer,
+  HttpRequest,
+  type PageGuard,
+  PREFLIGHT_ANSWER,
+  readBody,
+} from "./request.ts";
 
 /** Interval for checking unfinished requests, and whether connections are accepted, in milliseconds. */
 const CHECK_INTERVAL_MS = 1_000;
@@ -187,10 +194,12 @@ export class HttpServer {
   /** Answers the requests of a connection one after the other, even if they arrive at once. Never rejects. */
   async #answer(connection: Connection, incoming: IncomingMessage, outgoing: ServerResponse): Promise<void> {
     const { connections, log, pages, limits: { requestTimeoutMs } } = this.#options;
-    connection.request = incoming;
+    connection.requests.push(incoming);
     await connection.answered;
     if (incoming.socket.destroyed) return;
-    const request = readRequest(incoming, connection.peer);
+    const hasBody = "content-length" in incoming.headers || "transfer-encoding" in incoming.headers;
+    const body = hasBody ? readBody(incoming, connections.limits.frameBytesMax) : undefined;
+    const request = readRequest(incoming, connection.peer, body);
     let unread: ReturnType<typeof setTimeout> | undefined;
     const closed = new Promise<void>((resolve) => {
       outgoing.on("close", () => {
@@ -198,7 +207,7 @@ export class HttpServer {
         connections.setIdle(connection);
         connections.setUnsent(connection, 0);
         if (request instanceof HttpRequest) request.end({ isSent: outgoing.writableFinished });
-        if (connection.request === incoming) connection.goOn();
+        connection.goOn();
         resolve();
       });
     });
@@ -231,7 +240,9 @@ export class HttpServer {
     const isVital = VITAL_PATHS.test(request.path) && request.path !== "/metrics";
     const account = access && isAccess(access) ? access.account : peer;
     await this.#options.connections.scheduler.run(httpClient(account, { isVital }), () => {
-      answered = this.#route(request, connection);
+      // Else clients that give up and ask again would make the line ever longer.
+      const isVain = request.signal.aborted && request.method === "GET" && !isVital;
+      answered = isVain ? { status: 204, headers: {} } : this.#route(request, connection);
     });
     return await this.#afterPause(await answered);
   }
@@ -273,9 +284,10 @@ export class HttpServer {
     // An error before the upgrade or its refusal needs no handling.
     socket.on("error", () => {});
     const connection = this.#connections.get(keyOf(socket));
-    if (!connection) return void socket.destroy();
+    // It is not read until its upgrade: an earlier request that waits would not notice a disconnect.
+    if (!connection || connection.requests.length > 0) return void socket.destroy();
     const first = Buffer.concat([early, connection.leave()]);
-    // Earlier requests are answered before the upgrade.
+    // The parser has to return first.
     await connection.answered;
     if (socket.destroyed) return;
     const request = readRequest(incoming, connection.peer);
@@ -389,8 +401,8 @@ class Connection implements HttpConnection, Client {
   handshake: ReturnType<typeof setTimeout> | undefined;
   /** Resolves when its last request is answered, or it has ended. */
   answered: Promise<void> = Promise.resolve();
-  /** The last request, until it is answered. */
-  request: IncomingMessage | undefined;
+  /** The request that is being answered, and the next one if its head was parsed with the end of that. */
+  readonly requests: IncomingMessage[] = [];
   /** What was received and not parsed yet. */
   #unread: Buffer = NOTHING;
   /** Whether it is being parsed, or waits for that. */
@@ -433,9 +445,9 @@ class Connection implements HttpConnection, Client {
     };
   }
 
-  /** The last request was answered. */
+  /** The first request was answered. */
   goOn(): void {
-    this.request = undefined;
+    this.requests.shift();
     void this.#parseNext();
   }
 
@@ -449,7 +461,7 @@ class Connection implements HttpConnection, Client {
 
   /** Whether there is something to parse. The rest of a request that is being answered may be its body. */
   get #hasToParse(): boolean {
-    return this.#unread.length > 0 && !this.request?.complete && !this.socket.destroyed;
+    return this.#unread.length > 0 && !this.requests[0]?.complete && !this.socket.destroyed;
   }
 
   /** Parses up to the end of the next request, in shares of the time like other work. */
@@ -472,7 +484,7 @@ class Connection implements HttpConnection, Client {
     }
     this.#isParsing = false;
     // Otherwise `node:http` resumes when the body is read.
-    if (!this.request?.readableLength) this.#resume();
+    if (!this.requests.at(-1)?.readableLength) this.#resume();
   }
 
   cut(): void {
@@ -487,7 +499,11 @@ function keyOf({ remoteAddress, remotePort }: Socket): string {
 }
 
 /** Parses the head of a request; returns an answer for one with an invalid address, or invalid headers. */
-function readRequest(incoming: IncomingMessage, peer: string): HttpRequest | Answer {
+function readRequest(
+  incoming: IncomingMessage,
+  peer: string,
+  body?: Promise<Uint8Array>,
+): HttpRequest | Answer {
   const { method = "GET", rawHeaders } = incoming;
   if (rawHeaders.length > 2 * HEADERS_MAX) {
     const message = `Cannot read the request: it has more than ${HEADERS_MAX} headers`;
@@ -506,8 +522,7 @@ function readRequest(incoming: IncomingMessage, peer: string): HttpRequest | Ans
     if (!headers.has("host") && incoming.httpVersion === "1.1") {
       return problemAnswer({ code: "BAD_REQUEST", message: "Cannot read the request: want a header Host" });
     }
-    const hasBody = headers.has("content-length") || headers.has("transfer-encoding");
-    return new HttpRequest({ method, url, headers, peer, body: hasBody ? incoming : undefined });
+    return new HttpRequest({ method, url, headers, peer, body });
   } catch (error) {
     if (!(error instanceof TypeError)) throw error;
     const message = "Cannot read the request: its address or a header is not valid";

@@ -88,6 +88,14 @@ Deno.test("[L-14] GobRequests refuses a number of more than 8 bytes, as a length
   }
 });
 
+Deno.test("[L-13] GobAnswers repeats a name of any length", () => {
+  const answer = { ...SESSION.messages[0] as object, LockName: "a".repeat(500_000), ...SESSION_OUTCOMES[0] };
+  equal(
+    new GobAnswers().encode(JSON.stringify(answer)).filter((byte) => byte === 0x61).length > 500_000,
+    true,
+  );
+});
+
 async function readCount(socket: Deno.TcpConn, count: number): Promise<Uint8Array> {
   const bytes = new Uint8Array(count);
   for (let read = 0; read < count;) {

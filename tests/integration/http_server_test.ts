@@ -255,6 +255,76 @@ Deno.test("[P-61] one subject has a share of the connections, on every interface
   await eventually("room for eve", async () => (await hello("eve", "tcp")).refusal === undefined);
 });
 
+Deno.test("[H-20] a client that pipelines requests with bodies without end is cut", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path);
+  const http = await lockOverHttp(daemon, "a");
+  using socket = await Deno.connect({ port: daemon.httpPort });
+  const head = (length: number) =>
+    `POST /v1/locks HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: ${length}\r\n\r\n`;
+  const waits = JSON.stringify({ name: "a", wait: 600_000 });
+  await socket.write(new TextEncoder().encode(head(waits.length) + waits + head(1)));
+  // Each piece has the end of one request and the head of the next one.
+  const piece = new TextEncoder().encode(`x${head(1)}`.repeat(100));
+  await rejects(async () => {
+    for (let count = 0; count < 100; count++) {
+      await socket.write(piece);
+      equal(await http.renew(), 200);
+    }
+  }, (error) => error instanceof Deno.errors.BrokenPipe || error instanceof Deno.errors.ConnectionReset);
+});
+
+Deno.test("[H-7] a wait ends with its connection, though a request for a WebSocket has followed it", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path);
+  const http = await lockOverHttp(daemon, "a");
+  using socket = await Deno.connect({ port: daemon.httpPort });
+  const body = JSON.stringify({ name: "a", wait: 600_000 });
+  const head = ["POST /v1/locks HTTP/1.1", "Host: localhost", "Content-Type: application/json"];
+  const upgrade = ["GET /v1/ws HTTP/1.1", "Host: localhost", ...UPGRADE, "", ""].join("\r\n");
+  await socket.write(
+    new TextEncoder().encode([...head, `Content-Length: ${body.length}`, "", body + upgrade].join("\r\n")),
+  );
+  await socket.closeWrite();
+  equal(await within("the end", readToEnd(socket)), "");
+  await eventually(
+    "nobody waits",
+    async () => JSON.parse((await http.ask("GET", "/v1/names/a")).body).waitingCount === 0,
+  );
+});
+
+Deno.test("[I-11] bodies in chunks of one byte take no more memory than others, whether or not they are read", async () => {
+  using directory = temporaryDirectory();
+  const environment = { DENO_V8_FLAGS: "--max-old-space-size=100" };
+  await using daemon = await startDaemonProcess(directory.path, ["--hello-timeout", "1h"], environment);
+  const http = await lockOverHttp(daemon, "a");
+  await using stack = new AsyncDisposableStack();
+  for (const line of ["POST /v1/locks", "GET /getLock/a?timeout=600"]) {
+    const head = `${line} HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n`;
+    const bytes = new TextEncoder().encode(head + "1\r\nx\r\n".repeat(60_000));
+    for (let count = 0; count < 20; count++) {
+      const socket = stack.use(await Deno.connect({ port: daemon.httpPort }));
+      for (let sent = 0; sent < bytes.length;) sent += await socket.write(bytes.subarray(sent));
+    }
+  }
+  // It is parsed last, since it is the longest.
+  const spaces = "1\r\n \r\n".repeat(65_000);
+  const last = stack.use(await Deno.connect({ port: daemon.httpPort }));
+  const head = [
+    "POST /v1/locks HTTP/1.1",
+    "Host: localhost",
+    "Content-Type: application/json",
+    "Connection: close",
+  ];
+  const text = [...head, "Transfer-Encoding: chunked", "", `${spaces}c`, '{"name":"b"}', "0", "", ""].join(
+    "\r\n",
+  );
+  const bytes = new TextEncoder().encode(text);
+  for (let sent = 0; sent < bytes.length;) sent += await last.write(bytes.subarray(sent));
+  match(await readToEnd(last), /^HTTP\/1.1 201 /);
+  equal(await http.renew(), 200);
+});
+
 Deno.test("[H-20] a client that pipelines without end behind a request that waits is cut", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);

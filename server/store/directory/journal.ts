@@ -626,12 +626,14 @@ export class Journals implements SessionJournals {
 
   left(done: (left: readonly LeftLock[]) => void): void {
     done((this.#all() ?? []).flatMap((journal) => {
-      const graceEndsMs = Math.round(epochMsOf(this.#clock) + journal.deadMs + journal.graceMs);
       const locks = journal.locks ??= locksOn(journal, ({ name }) => !isBelow(name));
       const left = locks.filter(({ name }) => this.#leftIn(journal, name).mode !== "NL");
-      return left.map(({ name, party, saved: { wanted }, session }) => {
+      return left.flatMap(({ name, party, saved: { wanted, sinceMs }, session }) => {
+        const graceEndsMs = Math.round(epochMsOf(this.#clock) + journal.deadMs + session.graceMs);
         const detachedUntil = session.countsTtl ? party.expires : graceEndsMs;
         const isAwaited = session.graceMs > 0 && detachedUntil !== undefined;
+        const endsMs = Math.max(detachedUntil ?? Infinity, sinceMs + (wanted.atLeastMs ?? 0));
+        if (isAwaited && endsMs < this.#clock.wallMs()) return [];
         return {
           name: withoutSlot(name),
           party: isAwaited ? { ...party, detachedUntil } : party,

@@ -171,6 +171,8 @@ const TRY_ANSWER_MS = 900;
 const BLOCKER_MS = 200;
 /** Interval in which reads check whether the mirror follows the cluster again, in milliseconds. */
 const LOOK_MS = 50;
+/** How long a resume waits for that, in milliseconds: its client needs the time to ask another daemon. */
+const FOLLOW_MS = 500;
 /** Number of a session's notes that are kept in any case: a break reads its note after it was written. */
 const NOTES_MIN = 10;
 /** Number of keys that one transaction deletes at most. */
@@ -1267,6 +1269,10 @@ export class EtcdStore implements Store {
   }
 
   async #adopt(id: SessionId, client: Resuming): Promise<Adopted | undefined | Fault> {
+    for (let waitedMs = 0; !this.available; waitedMs += LOOK_MS) {
+      if (waitedMs >= FOLLOW_MS || this.#work.isClosed) return CANNOT_RESUME;
+      await this.#work.pause(LOOK_MS);
+    }
     const session = await this.#sessions.takeOver(id, client);
     if (!session || "code" in session) return session;
     if (!await this.reached(session.epoch)) return CANNOT_RESUME;
@@ -1961,15 +1967,19 @@ export class EtcdStore implements Store {
     }
     const turnEndsMs = this.#turnEndsMs(wanted.waitMs, waitEndsMs);
     if (!isLeaving && now < turnEndsMs) return this.#setDue(request, turnEndsMs);
-    // If no other party blocks it, the reason is that etcd does not answer, or refuses its new session.
-    const timeout = wanted.waitMs > 0 && now >= waitEndsMs ? this.#blocked(request, "TIMEOUT") : undefined;
+    // If no other party blocks it, the reason is that etcd does not answer, or refuses its new session. A
+    // mirror that does not follow has holders that may be gone.
+    const isOver = wanted.waitMs > 0 && now >= waitEndsMs && this.available;
+    const timeout = isOver ? this.#blocked(request, "TIMEOUT") : undefined;
     const refusal = isLeaving && request.refusal
       ? request.refusal
       : timeout?.blockedBy?.length
       ? timeout
       : unavailable(wanted, `lock ${describeWish(request)}`, this.#sessions.noSpace);
     this.#answer(request, refusal);
-    if (!isLeaving) void this.#withdraw(request, refusal, { grants: false });
+    if (isLeaving) return;
+    void this.#withdraw(request, refusal, { grants: false });
+    if (!this.available) this.#sessions.giveUp(request.session, now);
   }
 
   /** Handles a conversion that was not done in time, or that etcd has not decided. */

@@ -594,16 +594,19 @@ export class EtcdSessions {
       this.check(session, now);
       const { stage, validUntilMs } = session;
       const dueMs = validUntilMs + (stage === "suspended" ? this.#options.times.leaseMs : 0);
-      if (stage === "suspended" && dueMs <= now) this.#giveUpWaits(session);
-      else if (stage === "active" || stage === "suspended") {
-        this.#checkDueMs = Math.min(this.#checkDueMs, dueMs);
-      }
+      if (stage !== "active" && stage !== "suspended") continue;
+      if (now < dueMs) this.#checkDueMs = Math.min(this.#checkDueMs, dueMs);
+      else if (session.requests.values().some(({ state }) => state === "waiting")) this.giveUp(session, now);
     }
   }
 
-  /** Ends a session if it waits. Perhaps only this daemon is cut off: then its client can wait at another. */
-  #giveUpWaits(session: EtcdSession): void {
-    if (!session.requests.values().some(({ state, isLeaving }) => state === "waiting" && !isLeaving)) return;
+  /**
+   * Ends a session if etcd has not confirmed it for a lease. Perhaps only this daemon is cut off: then its
+   * client can go on at another one.
+   */
+  giveUp(session: EtcdSession, now: number): void {
+    const { stage, validUntilMs } = session;
+    if ((stage !== "suspended" && stage !== "opening") || now < validUntilMs || this.noSpace) return;
     this.gone(session);
     void this.#work.run(this.#end(session, []));
   }

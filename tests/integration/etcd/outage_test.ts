@@ -109,7 +109,7 @@ Deno.test({
 
 Deno.test({
   name:
-    "[I-15] a daemon that is cut off from etcd keeps no client from another one, neither waiters nor new ones",
+    "[P-106] [I-15] a daemon that is cut off from etcd keeps no client from another one, neither waiters nor new ones",
   ignore: NO_ETCD !== undefined,
   async fn() {
     using directory = temporaryDirectory();
@@ -117,17 +117,22 @@ Deno.test({
     const servers = storm.servers(0);
     await using holder = await connect(servers[1]!);
     await using waiter = await connect(servers);
+    await using renewing = await connect(servers, { grace: 60_000 });
+    const short = await renewing.acquire("short", { ttl: 9_000 });
     const held = await holder.acquire("x");
     const next = waiter.acquire("x");
     // When the test fails before.
     next.catch(() => {});
     await eventually("it waits", async () => (await waiter.who("x")).waitingCount === 1);
     for (const wire of storm.places[0]!.wires) wire.cut();
+    const health = `http://127.0.0.1:${storm.places[0]!.daemon.httpPort}/readyz`;
+    await eventually("it knows", async () => (await fetch(health, { method: "HEAD" })).status === 503);
     await using fresh = await connect(servers);
-    const job = runCommand(servers.join(","), ["lock", "job", "-n", "--", "echo", "ran"]);
+    const job = runCommand(servers.join(","), ["lock", "job", "-w", "3s", "--", "echo", "ran"]);
     await held.release();
     await within("all have their locks", Promise.all([next, fresh.acquire("y"), job]), LONG_MS);
     deepEqual(await job, { code: 0, output: "ran\n", errors: "" });
+    await short.renew();
   },
 });
 

@@ -15,6 +15,7 @@ import {
   grantedLock,
   openClient,
   type Opened,
+  resumeWith,
   ScriptedNetwork,
   ScriptedServer,
   settle,
@@ -158,7 +159,7 @@ Deno.test("Client.acquire that waits when its session ends waits on in the next 
 });
 
 Deno.test("Client.acquire whose session an outage has ended waits on while the store is still away", async () => {
-  const opened = await openClient({ reconnect: true });
+  const opened = await openAmong();
   const waiting = opened.client.acquire("a");
   opened.server.take("acquire");
   opened.server.cut();
@@ -177,56 +178,67 @@ Deno.test("Client.acquire whose session an outage has ended waits on while the s
   await refused;
 });
 
-for (const wait of [0, undefined]) {
-  Deno.test(`[I-15] Client.acquire asks each server once whether it reaches the store (wait: ${wait})`, async () => {
-    const { client, network, clock, server: first } = await openAmong();
-    const refuse = async () => {
-      network.server.refuse(network.server.take("acquire").id, "STORE_UNAVAILABLE");
+const QUORUM = { guarantee: "quorum" } as const;
+
+Deno.test("[P-106] connect goes to the first server that reaches its store, and stays at one that does not if none does", async () => {
+  for (const [away, tried] of [[1, ["one", "two"]], [4, ["one", "two", "three", "one"]]] as const) {
+    const [network, clock] = [new ScriptedNetwork(), new HandClock()];
+    const opening = connectWith(URLS, {}, { dial: network.dial, clock, random: () => 1 });
+    for (const [index] of tried.entries()) {
       await settle();
-      network.server.welcome();
+      await clock.advance(100);
+      await settle();
+      network.server.welcome(index < away ? { storeAway: true } : {});
+    }
+    await opening;
+    deepEqual(network.tried, tried);
+    for (const { server } of network.dialled.slice(0, -1)) server.take("bye");
+  }
+});
+
+Deno.test("[I-6] Client resumes at another daemon of a cluster before the ttl is over whose renewal is not answered", async () => {
+  const opened = await openClient({ reconnect: true, grace: 60_000 }, URLS, QUORUM);
+  const { network, clock, server: silent } = opened;
+  const lock = await grantedLock(opened, "a", { ttl: 6_000 });
+  await clock.advance(2_000);
+  silent.take("renew");
+  await clock.advance(1_000);
+  await resumeWith(opened, {
+    ...QUORUM,
+    locks: [{ lock: lock.id, name: "a", mode: "EX", token: lock.token }],
+  });
+  deepEqual(network.tried, ["one", "two"]);
+  network.server.say({ id: network.server.take("renew").id, ok: true, lock: lock.id });
+  await settle();
+  ok(lock.remaining() > 4_000, `${lock.remaining()}`);
+});
+
+for (const connectTimeoutMs of [2_000, 10_000]) {
+  Deno.test(`Client does not blame a server when the program is busy for all its patience (${connectTimeoutMs} ms)`, async () => {
+    const [network, clock] = [new ScriptedNetwork(), new HandClock()];
+    const welcomeLate = async () => {
+      await settle();
+      const { server } = network;
+      clock.stall(connectTimeoutMs + 500);
+      await clock.advance(1);
+      server.welcome();
       await settle();
     };
-    const refused = rejects(client.acquire("a", { wait }), { code: "STORE_UNAVAILABLE" });
-    for (const _server of URLS) await refuse();
-    await refused;
-    const next = client.acquire("a", { wait });
-    await refuse();
+    const parts = { dial: network.dial, clock, random: () => 1 };
+    const opening = connectWith("distrilock://one", { connectTimeoutMs }, parts);
+    await welcomeLate();
+    const client = await opening;
+    await clock.advance(BACKOFF_MS_MAX);
+    network.server.cut();
+    const acquiring = client.acquire("a");
+    await welcomeLate();
     network.server.grant(network.server.take("acquire"));
-    equal((await next).held, true);
-    deepEqual(network.tried, ["one", "two", "three", "one", "two"]);
-    await clock.advance(5_000);
-    first.take("bye");
+    equal((await acquiring).held, true);
   });
 }
 
-Deno.test("Client keeps its place in a queue at a server that has refused another request for want of its store", async () => {
-  const { client, network, clock, server: first } = await openAmong();
-  const [waiting, other] = [client.acquire("a"), client.acquire("b")];
-  const wait = first.take("acquire");
-  first.refuse(first.take("acquire").id, "STORE_UNAVAILABLE");
-  await settle();
-  network.server.welcome();
-  await settle();
-  network.server.grant(network.server.take("acquire"));
-  await clock.advance(10_000);
-  first.grant(wait);
-  await clock.advance(10_000);
-  deepEqual([(await waiting).held, (await other).held, first.received], [true, true, []]);
-});
-
-Deno.test("connect does not hold it against a server that the program was busy for longer than its patience", async () => {
-  const [network, clock] = [new ScriptedNetwork(), new HandClock()];
-  const opening = connectWith("distrilock://one", {}, { dial: network.dial, clock, random: () => 1 });
-  await settle();
-  const { server } = network;
-  clock.stall(10_000);
-  await clock.advance(1);
-  server.welcome();
-  await (await opening).close();
-});
-
 Deno.test("Client with unref keeps the process alive while the program waits for the store", async () => {
-  const opened = await openClient({ reconnect: true });
+  const opened = await openAmong();
   const { client, clock, network } = opened;
   const working = client.once("nightly", { every: "20h" }, () => "report");
   opened.server.take("acquire");

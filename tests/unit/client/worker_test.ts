@@ -79,6 +79,11 @@ class Stage {
     }
   }
 
+  /** The client handles one message, and is stalled again. */
+  hearOne(): void {
+    this.#toClient(this.#late.shift()!);
+  }
+
   /** The client has time again. */
   wake(): void {
     this.isStalled = false;
@@ -152,11 +157,14 @@ for (const [what, welcome] of [["grace", { grace: 1_000 }], ["guarantee", { vali
     const client = await stage.connect("grace" in welcome ? welcome : {}, welcome);
     const opened = { client, network: stage.network };
     const [heard, lost] = [await grantedLock(opened, "a"), await grantedLock(opened, "b")];
-    stage.network.server.lose(heard, "broken");
-    await settle();
+    const short = await grantedLock(opened, "c", { maxHold: 500 });
     stage.isStalled = true;
+    stage.network.server.lose(heard, "broken");
+    stage.hearOne();
+    await stage.fly(500);
+    stage.network.server.lose(short, "max-hold");
     await stage.fly(3_000);
-    ok(lost.held, "a loss that it has heard of ends no other lock");
+    ok(lost.held, "a loss that it knows of ends no other lock");
     stage.network.server.lose(lost, "store");
     await stage.fly(1_000);
     equal(lost.held, false);

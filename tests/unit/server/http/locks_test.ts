@@ -5,8 +5,10 @@ import { inspect } from "node:util";
 import { AssertionError } from "../../../../server/base/assert.ts";
 import {
   type Asker,
+  askOnce,
   type HttpLock,
   HttpLocks,
+  type HttpSessionParts,
   isSameText,
   LockKeys,
   REMEMBERED_MS,
@@ -19,10 +21,16 @@ import { PartialAccess } from "../../../support/partial_access.ts";
 import { Ear, SessionBench } from "../../../support/session_bench.ts";
 
 class LockBench extends SessionBench {
-  readonly locks = new HttpLocks({
+  /** The commands that wait for their turn, each with its share; undefined: none has to. */
+  lines: { readonly share: string | undefined; readonly work: () => void }[] | undefined;
+  readonly parts: HttpSessionParts = {
     sessions: this.sessions,
     turn: (work) => work(),
-    serve: (_client, work) => work(),
+    serve: ({ conversation }, work) =>
+      this.lines ? this.lines.push({ share: conversation.account, work }) : work(),
+  };
+  readonly locks = new HttpLocks({
+    ...this.parts,
     keySecret: new Uint8Array(32),
     limits: { httpLocksMax: 100, idempotencyKeysMax: 10 },
   });
@@ -323,4 +331,32 @@ Deno.test("[H-9] [I-11] Replays keeps the key of one client, however many anothe
   for (let key = 0; key < 100; key++) end(`${key}`, "eve");
   equal(replays.size, 10);
   deepEqual(["polite", "90", "91", "99"].filter((key) => replays.find(key, 0)), ["polite", "91", "99"]);
+});
+
+Deno.test("[P-86] what keeps a lock or ends its work has a share of its own, and a cancel that of what it ends", async () => {
+  using bench = new LockBench();
+  const { session, request: lock } = await bench.ask().lock;
+  bench.lines = [];
+  session.ask("converted", { op: "convert", lock, mode: "PR" });
+  session.goOnAs({ ...OPEN_ACCESS, subject: OPEN_ACCESS.subject, account: "another address" });
+  session.cancel(session.lastRequest);
+  session.ask("renewed", { op: "renew", lock });
+  session.ask("value-set", { op: "set", lock, done: true });
+  session.ask("released", { op: "release", lock });
+  const shares = bench.lines.map(({ share }) => share);
+  deepEqual(shares.map((share) => shares.indexOf(share)), [0, 0, 2, 2, 2]);
+});
+
+Deno.test("[P-86] a read whose client has left before its turn is not carried out", async () => {
+  using bench = new LockBench();
+  bench.lines = [];
+  const client = new AbortController();
+  let reads = 0;
+  const asker = { caller: OPEN_ACCESS, profile: undefined, signal: client.signal };
+  const asked = askOnce(bench.parts, asker, "described", { op: "who", name: "x" }, () => reads++);
+  client.abort();
+  for (const { work } of bench.lines) work();
+  await rejects(asked, Refusal);
+  equal(reads, 0);
+  await bench.checkEmpty();
 });

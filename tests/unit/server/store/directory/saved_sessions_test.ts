@@ -758,6 +758,25 @@ for (const [kind, saves] of Object.entries(SAVES)) {
   });
 }
 
+Deno.test("[P-41] a lock of a dead daemon is listed for the grace of its own session, not for the longest", () => {
+  using bench = new StoreBench();
+  const one = bench.daemon({ saves: true });
+  one.store.openSession("long" as SessionId, undefined, bench.nowMs, { graceMs: 100 * GRACE_MS });
+  const wanted = { request: 1, names: ["y"], mode: "EX", waitMs: 0 } as const;
+  one.store.acquire({ session: "long" as SessionId, ...wanted }, bench.nowMs);
+  one.grant(1, "EX", GRACED);
+  one.kill();
+  const other = bench.daemon({ saves: true });
+  const listed = () => {
+    other.store.list("s" as SessionId, 1, { prefix: "", after: "", shows: () => true, limit: 100 });
+    const answer = other.effects.findLast(({ type }) => type === "listed");
+    return answer?.type === "listed" ? answer.names.map(({ name }) => name) : [];
+  };
+  deepEqual(listed(), ["x", "y"]);
+  bench.pass(2 * GRACE_MS);
+  deepEqual(listed(), ["y"]);
+});
+
 for (const [kind, saves] of Object.entries(SAVES)) {
   Deno.test(`[P-41] locks whose clients have not come back since a death are listed as before (${kind})`, () => {
     using bench = new StoreBench();

@@ -34,7 +34,8 @@ Deno.test("[I-17] EtcdStore answers in time when etcd does not: tries, waits, re
     "refused a2 STORE_UNAVAILABLE",
     // Nobody is known to be in its way, so what it waited for is an answer.
     "refused a3 STORE_UNAVAILABLE",
-    "refused a5 TIMEOUT",
+    // The holder of which it knows may be gone.
+    "refused a5 STORE_UNAVAILABLE",
   ]);
   equal(a.available, false);
   await pass(stage, 4_500);
@@ -66,6 +67,24 @@ Deno.test("[I-15] EtcdStore ends a session that waits when etcd is away for two 
   await stage.settle();
   deepEqual([...stage.etcd.keys("t/h/"), ...stage.etcd.keys("t/w/")], []);
 });
+
+for (const [when, scenario] of [["before", "a 1 NL y -> +a1\na off 1 -> =a1"], ["never", ""]]) {
+  Deno.test(`[I-15] EtcdStore ends a session that asks in vain for longer than a lease (it has locked ${when})`, async () => {
+    await using stage = new FakeEtcdStage({ leaseMs: LEASE_MS });
+    await playOnStores(stage, `b 1 EX z -> +b1\nb off 1 -> =b1\n${scenario}`);
+    const store = stage.home("a");
+    stage.etcd.isDown = true;
+    stage.etcd.cut();
+    const ask = async (request: number) => {
+      store.acquire({ session: "a" as SessionId, request, mode: "EX", names: ["x"], waitMs: 0 }, stage.nowMs);
+      await pass(stage, 1_000);
+      return said(stage);
+    };
+    deepEqual(await ask(200), ["refused a200 STORE_UNAVAILABLE"]);
+    await pass(stage, LEASE_MS);
+    deepEqual(await ask(201), ["refused a201 STORE_UNAVAILABLE", "session-gone a"]);
+  });
+}
 
 Deno.test("[I-6] EtcdStore needs a few transactions for each request of a session whose answers were lost together", async () => {
   await using stage = new FakeEtcdStage();
