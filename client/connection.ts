@@ -91,20 +91,17 @@ export class Connection implements TransportEvents {
    */
   watch(clock: Clock, beatMs: number, ask: () => void): void {
     if (this.#isOver) return;
+    this.#stopBeats();
     this.#stopBeats = clock.after(beatMs, () => {
       this.#silentBeats = this.#wasHeard ? 0 : this.#silentBeats + 1;
       this.#wasHeard = false;
       if (this.#silentBeats === SILENT_BEATS_MAX) {
-        return this.giveUp(`nothing was heard of the server for ${SILENT_BEATS_MAX * beatMs} ms`);
+        const why = `nothing was heard of the server for ${Math.round(SILENT_BEATS_MAX * beatMs)} ms`;
+        return this.#break(why, { cause: SILENCE });
       }
       this.watch(clock, beatMs, ask);
       if (this.#silentBeats === 1) ask();
     });
-  }
-
-  /** Closes the connection of a server that does not answer, and tells the listener. */
-  giveUp(why: string): void {
-    this.#break(why, { cause: SILENCE });
   }
 
   /** Ends the {@link watch}. */

@@ -410,7 +410,8 @@ export class Failover implements SessionEvents {
     // Another daemon of the directory continues the session once this one has ended.
     const places = [home, ...servers.filter((address) => address !== home)];
     // A daemon that was silent would take the time that the locks have left.
-    if (why.cause === SILENCE && session.hello.guarantee === "quorum") places.push(places.shift()!);
+    const isElsewhere = why.cause === SILENCE && session.hello.guarantee === "quorum";
+    if (isElsewhere) places.push(places.shift()!);
     const rounds = this.#rounds;
     const delayMs = (round: number) => Math.min(this.#delayMs(round), RESUME_MS_MAX);
     if (rounds > 0) await pause(this.clock, delayMs(rounds - 1), search.signal);
@@ -419,7 +420,11 @@ export class Failover implements SessionEvents {
       for (const address of places) {
         if (session.end !== undefined) return;
         // Leaves time for a second round. When all have stood still, an answer takes a while.
-        const aloneMs = Math.min(Math.max(session.remainingMs() / (places.length + 1), NEXT_MS), ROUND_MS);
+        let leftMs = session.remainingMs();
+        if (isElsewhere) {
+          session.locks.forEach((lock) => leftMs = Math.min(leftMs, lock.remaining() || Infinity));
+        }
+        const aloneMs = Math.min(Math.max(leftMs / (places.length + 1), NEXT_MS), ROUND_MS);
         try {
           return await this.#attempt({ address, aloneMs, search, failures }, async (open, signal) => {
             try {

@@ -262,11 +262,8 @@ export interface LockSession {
   validMs(): number;
   /** Asks the server to confirm the locks. */
   prove(): Promise<void>;
-  /**
-   * Moves the session to another server of its cluster after `ms`, if it can be moved. Returns the function
-   * that prevents that.
-   */
-  expectAnswer(ms: number): () => void;
+  /** Reports that a lock ends unless it is renewed within `ttlMs`. */
+  heedTtl(ttlMs: number): void;
   /** Reports that the release of a disposed lock failed. */
   releaseFailed(lock: Lock, error: LockError): void;
 }
@@ -277,8 +274,6 @@ const INSPECT = Symbol.for("nodejs.util.inspect.custom");
 /** How long {@link Lock.markDone} tries while the store does not answer, and how often, in milliseconds. */
 const RECORD_MS = 30_000;
 const RECORD_PAUSE_MS = 500;
-/** A renewal is overdue after a sixth of the `ttl`, but not sooner than this, in milliseconds. */
-const OVERDUE_MS_MIN = 1_000;
 
 /** A {@link Lock}, with the methods that only its session may call. */
 class SessionLock implements Lock {
@@ -474,7 +469,10 @@ class SessionLock implements Lock {
     const { renewer } = this.#session;
     const lifeMs = this.#held ? this.#lease.renewedLifeMs : undefined;
     if (lifeMs === undefined) renewer?.drop(this.id);
-    else renewer?.keep(this.id, lifeMs);
+    else {
+      renewer?.keep(this.id, lifeMs);
+      this.#session.heedTtl(lifeMs);
+    }
   }
 
   /** Handles a resume that found the lock in another mode. */
@@ -599,9 +597,6 @@ class SessionLock implements Lock {
   async #renew(ttl: number | undefined): Promise<void> {
     const sentMs = this.#session.clock.now();
     const asked = this.#lease.renewing(ttl);
-    // The silence that ends a connection may be longer than the lock lives.
-    const lifeMs = this.#lease.renewedLifeMs;
-    const stop = lifeMs && this.#session.expectAnswer(Math.max(Math.round(lifeMs / 6), OVERDUE_MS_MIN));
     try {
       await this.#ask("renew", { ttl }, ({ expires, expiresIn }) => {
         if (!this.#held) return;
@@ -612,8 +607,6 @@ class SessionLock implements Lock {
     } catch (error) {
       this.#lease.notRenewed(error, asked);
       throw error;
-    } finally {
-      if (stop) stop();
     }
   }
 

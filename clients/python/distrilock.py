@@ -54,7 +54,7 @@ __version__ = "0.1.0"
 
 PORT = 13123
 ANSWER_SECONDS = 2.0  # how long after its end the answer to a wait may come
-OVERDUE_SECONDS_MIN = 1.0  # a renewal is overdue after a sixth of the `ttl`, but not sooner than this
+HEEDED_TTL_MIN = 3.0  # a shorter `ttl` counts as this: no server is left for a silence of less than a second
 RESUME_SECONDS_MAX = 1.0  # longest pause between two attempts to connect
 SLICE_SECONDS = 2.0  # how often the thread reads the clock: its timers stand still while the machine sleeps
 BESIDE_SECONDS = 1.0  # after that long a silence of a server the next one is tried, too
@@ -436,7 +436,6 @@ class Lock:
         self._until = _end_of(_now() if self._is_late else sent, life)
         self._renew_at = sent + self._ttl / 3
         self._last_change = 0
-        self._renewal: Optional[_Request] = None  # the oldest one without an answer, or the last one
         session.keep(self._id, self)
 
     def __repr__(self) -> str:
@@ -578,8 +577,6 @@ class Lock:
 
         def send() -> None:
             self._session.put(request)
-            if self._renewal is None or self._renewal.id not in self._session._requests:
-                self._renewal = request
             if ttl:
                 self._last_change = request.id
                 # The server may count the new life before its answer comes.
@@ -802,7 +799,7 @@ class _Session:
         self._locks.pop(lock_id, None)
         if lock is not None:
             self._locks[lock_id] = lock
-            self.due = min(self.due, lock._until, lock._renew_at)
+            self.due = min(self.due, lock._until, lock._renew_at, _now() + lock._ttl / SILENT_BEATS_MAX**2)
 
     def patience(self) -> float:
         """Returns how long to wait for an answer on the way out: less when others have been waited for."""
@@ -976,22 +973,21 @@ class _Session:
                 if lock._renew_at <= now:
                     lock._ask_to_renew()
                 times.append(lock._renew_at)
-                # The silence that ends a connection may be longer than the lock lives.
-                if lock._renewal is not None and lock._renewal.id in self._requests and self._can_move():
-                    sent = max(lock._renewal.sent, self._opened)
-                    times.append(sent + max(lock._ttl / 6, OVERDUE_SECONDS_MIN))
-                    if times[-1] <= now:
-                        raise TimeoutError("a renewal was not answered in time")
             times.append(lock._end())
         while self._lost and self._lost[0][0] <= now:
             self.put(_Request("release", {"lock": self._lost.popleft()[1]}))
         times += [at for at, _ in self._lost]
         if self._socket is not None:
-            silent_at = self._heard + SILENT_BEATS_MAX * self._beat
+            # Another server has to continue the session before a `ttl` is over, too.
+            ttls = [lock._ttl for lock in self._locks.values()] if self._can_move() else []
+            beat = min(self._beat, max(min(ttls, default=math.inf), HEEDED_TTL_MIN) / SILENT_BEATS_MAX**2)
+            self._ping_at = min(self._ping_at, now + beat)
+            silent_at = self._heard + SILENT_BEATS_MAX * beat
             if now >= silent_at:
                 raise TimeoutError("nothing was heard of the server")
             if now >= self._ping_at:
                 self.ping()
+                self._ping_at = now + beat
             times += [silent_at, self._ping_at]
         self.due = min(time for time in times if time > now)
 
@@ -1012,7 +1008,8 @@ class _Session:
         """
         client = self._client
         places = [self._address, *(one for one in client._servers if one != self._address)]
-        if isinstance(cause, TimeoutError) and self.hello["guarantee"] == "quorum":
+        is_elsewhere = isinstance(cause, TimeoutError) and self._can_move()
+        if is_elsewhere:
             places.append(places.pop(0))  # A daemon that was silent would take the time that the locks have left.
         attempts: List[_Attempt] = []
         count, next_at = 0, 0.0
@@ -1042,6 +1039,9 @@ class _Session:
                     # A server that does not answer must leave time for the others. A slow attempt goes on beside
                     # the next one.
                     share = (until - _now()) / (len(places) + 1)
+                    if is_elsewhere and self._locks:
+                        left = min(lock._until for lock in self._locks.values()) - _now()
+                        share = min(share, max(left / (len(places) + 1), BESIDE_SECONDS))
                     attempt = _Attempt(self, places[count % len(places)], min(share, client._connect_timeout))
                     count += 1
                     next_at = _now() + _backoff(count // len(places))

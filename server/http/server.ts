@@ -12,12 +12,14 @@ import { Buffer } from "node:buffer";
 import { createServer, type IncomingMessage, type Server, ServerResponse } from "node:http";
 import { createServer as createTlsServer } from "node:https";
 import type { Socket } from "node:net";
+import type { SecureContext } from "node:tls";
 import type { Log } from "../base/log.ts";
 import type { Converse, Dialects } from "../dialect/conversation.ts";
 import { accessOf, type Gate, isAccess } from "../session/access.ts";
 import {
   addressInUse,
-  checkCredentials,
+  decrypt,
+  secureContext,
   TLS_HANDSHAKE,
   TLS_REFUSAL,
   type TlsCredentials,
@@ -83,6 +85,7 @@ export type Answerer = (request: HttpRequest) => Promise<Answer>;
 export class HttpServer {
   readonly #options: HttpServerOptions;
   readonly #server: Server;
+  #secureContext: SecureContext | undefined;
   /** The open connections, by their remote address and port. */
   readonly #connections = new Map<string, Connection>();
 
@@ -102,9 +105,9 @@ export class HttpServer {
       shouldUpgradeCallback: ({ headers }: IncomingMessage) => /^websocket$/i.test(headers.upgrade ?? ""),
     };
     if (credentials) {
-      checkCredentials(credentials);
+      this.#secureContext = secureContext(credentials);
       this.#server = createTlsServer({ ...behaviour, ...credentials });
-      this.#refusePlainText();
+      this.#takeOverTls();
     } else this.#server = createServer(behaviour);
     this.#server.on("connection", (socket: Socket) => {
       const connection = this.#take(socket);
@@ -112,8 +115,10 @@ export class HttpServer {
     });
     this.#server.on("secureConnection", (socket: Socket) => {
       const connection = this.#connections.get(keyOf(socket));
-      clearTimeout(connection?.handshake);
-      connection?.readFrom(socket);
+      // Else `node:http` would parse all that it has sent, in one piece.
+      if (!connection) return void socket.destroy();
+      clearTimeout(connection.handshake);
+      connection.readFrom(socket);
     });
     this.#server.on("request", (incoming, outgoing) => {
       // Runtimes before Deno 2.8 report a connection only with its first request.
@@ -158,7 +163,7 @@ export class HttpServer {
 
   /** Uses other credentials from the next handshake on. Throws for invalid ones. */
   renew(credentials: TlsCredentials): void {
-    checkCredentials(credentials);
+    this.#secureContext = secureContext(credentials);
     (this.#server as ReturnType<typeof createTlsServer>).setSecureContext(credentials);
   }
 
@@ -335,13 +340,12 @@ export class HttpServer {
   }
 
   /**
-   * Tells peers without TLS that it is required. The TLS of the runtime would answer with an alert only, so
-   * it gets a connection only when its first bytes are TLS.
+   * Begins TLS in place of `node:https`, which would read without a limit. It would also answer peers without
+   * TLS with an alert only: here they are told that it is required.
    */
-  #refusePlainText(): void {
-    const [begin] = this.#server.listeners("connection") as ((socket: Socket) => void)[];
-    // Runtimes before Deno 2.8 do not have this function.
-    if (!begin) return;
+  #takeOverTls(): void {
+    // Runtimes before Deno 2.8 have no listener for this.
+    if (this.#server.listenerCount("connection") === 0) return;
     this.#server.removeAllListeners("connection");
     this.#server.on("connection", (socket: Socket) => {
       // An error before the TLS handshake needs no handling.
@@ -355,7 +359,7 @@ export class HttpServer {
           await this.#options.connections.timeForTls(socket.remoteAddress ?? "");
           if (socket.destroyed) return;
           socket.unshift(first);
-          return begin.call(this.#server, socket);
+          return this.#beginTls(socket);
         }
         const peer = socket.remoteAddress ?? "";
         this.#options.connections.cameToWrongPort("http", { peer, speaks: "no TLS" });
@@ -363,6 +367,19 @@ export class HttpServer {
         socket.end(wrongPortAnswer(first, message));
       });
     });
+  }
+
+  #beginTls(socket: Socket): void {
+    const { remoteAddress = "", remotePort } = socket;
+    const { scheduler } = this.#options.connections;
+    const options = { secureContext: this.#secureContext!, scheduler, peer: remoteAddress };
+    const stream = decrypt(socket, { ...options, protocols: ["http/1.1"] });
+    Object.defineProperties(stream, {
+      remoteAddress: { value: remoteAddress },
+      remotePort: { value: remotePort },
+    });
+    stream.on("error", () => stream.destroy());
+    stream.once("secure", () => this.#server.emit("secureConnection", stream));
   }
 
   /** Answers bytes that are no HTTP, in a form that the sender may understand. */

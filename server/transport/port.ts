@@ -70,7 +70,7 @@ export class Port {
   async serve(
     take: (socket: Socket) => Promise<void>,
     connections: Pick<Connections, "acceptFailed" | "cameToWrongPort" | "timeForTls"> & {
-      readonly scheduler: Pick<Scheduler, "nextLook">;
+      readonly scheduler: Pick<Scheduler, "nextLook" | "run">;
     },
   ): Promise<void> {
     const served = new Set<Promise<void>>();
@@ -89,7 +89,9 @@ export class Port {
           connections.cameToWrongPort("tcp", { peer: hostname, speaks: "no TLS" });
           return wrongPortAnswer(first, "Cannot read the request: this port speaks TLS, want distrilocks://");
         };
-        const taken = take(this.#context ? new TlsSocket(connection, this.#context, refuse) : connection);
+        const tls = this.#context &&
+          { secureContext: this.#context, scheduler: connections.scheduler, peer: hostname };
+        const taken = take(tls ? new TlsSocket(connection, tls, refuse) : connection);
         served.add(taken);
         void taken.finally(() => served.delete(taken));
       } catch (error) {
@@ -118,7 +120,8 @@ export class Port {
   }
 }
 
-function secureContext(credentials: TlsCredentials): SecureContext {
+/** Makes the context for TLS connections. Throws for invalid credentials. */
+export function secureContext(credentials: TlsCredentials): SecureContext {
   checkCredentials(credentials);
   return createSecureContext(credentials);
 }
@@ -172,6 +175,56 @@ export interface Socket {
 /** The read buffer below TLS, in bytes: a TLS record has 16 KiB at most. */
 const BUFFER_BYTES = 16_384 + 512;
 
+/** What the server's side of a TLS connection needs. */
+export interface TlsOptions {
+  readonly secureContext: SecureContext;
+  readonly scheduler: Pick<Scheduler, "run">;
+  /** The address whose share of the time decryption takes. */
+  readonly peer: string;
+  /** The protocols that may be agreed on (RFC 7301). */
+  readonly protocols?: string[];
+}
+
+/**
+ * Returns the server's side of a TLS connection on `raw`. Read it by its event `data`, and pause it.
+ *
+ * The runtime decrypts all that it gets at once, also while the stream is paused, and keeps it without a
+ * limit (seen with 2.9.6). So it gets one piece at a time: when more is wanted, and in the peer's turn.
+ */
+export function decrypt(raw: Duplex, { secureContext, scheduler, peer, protocols }: TlsOptions): TLSSocket {
+  const gate = new Duplex({
+    allowHalfOpen: true,
+    read() {},
+    write: (chunk, _encoding, done) => void raw.write(chunk, done),
+    final: (done) => void raw.end(done),
+    destroy(error, done) {
+      raw.destroy();
+      done(error);
+    },
+  });
+  const stream = new TLSSocket(gate, { isServer: true, secureContext, ALPNProtocols: protocols });
+  // The stream above reports the same errors.
+  for (const each of [raw, gate]) each.on("error", () => {});
+  raw.on("close", () => stream.destroy());
+  let [isSecure, wake] = [false, () => {}];
+  stream.on("secure", () => isSecure = true);
+  for (const event of ["resume", "close"]) stream.on(event, () => wake());
+  const client = { workedMs: 0, peer, conversation: { introduced: false } };
+  const feed = async () => {
+    for await (const bytes of raw.iterator({ destroyOnReturn: false })) {
+      for (let at = 0; at < bytes.length && !stream.destroyed; at += BUFFER_BYTES) {
+        while (isSecure && !stream.readableFlowing && !stream.destroyed) {
+          await new Promise<void>((resolve) => wake = resolve);
+        }
+        await scheduler.run(client, () => gate.push(bytes.subarray(at, at + BUFFER_BYTES)));
+      }
+    }
+    gate.push(null);
+  };
+  feed().catch((error) => stream.destroy(error));
+  return stream;
+}
+
 /**
  * The server's side of a TLS connection, on an accepted TCP connection. The handshake starts by itself; reads
  * and writes wait for it.
@@ -193,15 +246,17 @@ export class TlsSocket implements Socket {
   #isGone = false;
 
   /** `refuse` takes the first bytes, and returns the answer for a peer that speaks no TLS. */
-  constructor(connection: Deno.TcpConn, secureContext: SecureContext, refuse: Refuse) {
+  constructor(connection: Deno.TcpConn, options: TlsOptions, refuse: Refuse) {
     this.remoteAddr = connection.remoteAddr;
     const raw = new ConnectionStream(connection, refuse);
-    // The stream above reports the same errors.
-    raw.on("error", () => {});
-    this.#stream = new TLSSocket(raw, { isServer: true, secureContext });
+    this.#stream = decrypt(raw, options);
     // A peer that has closed its side still receives the answers to its requests.
     this.#stream.allowHalfOpen = true;
-    this.#stream.on("readable", () => this.#tell());
+    this.#stream.on("data", (chunk: Buffer) => {
+      this.#stream.pause();
+      this.#rest = this.#rest ? Buffer.concat([this.#rest, chunk]) : chunk;
+      this.#tell();
+    });
     this.#stream.on("end", () => this.#become("ended"));
     this.#stream.on("error", (error) => this.#become("failed", error));
     this.#stream.on("close", () => {
@@ -214,10 +269,10 @@ export class TlsSocket implements Socket {
   async read(buffer: Uint8Array): Promise<number | null> {
     for (;;) {
       if (this.#state === "closed") throw new Deno.errors.Interrupted("the connection was closed");
-      const chunk = this.#rest ?? this.#stream.read() as Buffer | null;
-      if (chunk) return this.#take(chunk, buffer);
+      if (this.#rest) return this.#take(this.#rest, buffer);
       if (this.#state === "ended") return null;
       if (this.#state === "failed") throw this.#failure();
+      this.#stream.resume();
       await this.#news.promise;
     }
   }

@@ -467,7 +467,7 @@ Deno.test("a connection that was reset before it is accepted holds up no other, 
     acceptFailed: (_port, error) => void failures.push(error),
     cameToWrongPort() {},
     timeForTls: () => undefined,
-    scheduler: { nextLook: () => Promise.resolve() },
+    scheduler: { nextLook: () => Promise.resolve(), run: () => undefined },
   });
   using _late = await Deno.connect({ port: port.addr.port });
   await within("the accept", served);

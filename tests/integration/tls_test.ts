@@ -6,8 +6,10 @@ import { type Transport } from "../../client/transport/transport.ts";
 import { socketOpener } from "../../client/transport/sockets.ts";
 import { type LogFields, SILENT_LOG } from "../../server/base/log.ts";
 import { type Certificates, hasOpenssl, makeCertificates } from "../support/certificates.ts";
-import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
+import { startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { within } from "../support/eventually.ts";
+import { UPGRADE } from "../support/raw_http.ts";
+import { OPCODE, webSocketBytes } from "../support/raw_web_socket.ts";
 
 const ignore = !hasOpenssl();
 
@@ -310,3 +312,50 @@ Deno.test({
     }
   },
 });
+
+for (const transport of ["tcp", "websocket"]) {
+  Deno.test({
+    name: `[P-60] [I-11] a peer with TLS that does not read is not read either (${transport})`,
+    ignore,
+    async fn() {
+      using files = temporaryDirectory();
+      using directory = temporaryDirectory();
+      const { ca, cert, key } = makeCertificates(files.path, "right");
+      const flags = ["--tls-cert", cert, "--tls-key", key];
+      await using daemon = await startDaemonProcess(directory.path, flags, {}, [
+        `--allow-read=${files.path}`,
+      ]);
+      const authority = Deno.readTextFileSync(ca);
+      await using polite = await connect(`distrilocks://localhost:${daemon.tcpPort}`, { ca: authority });
+      const port = transport === "tcp" ? daemon.tcpPort : daemon.httpPort;
+      using deaf = await Deno.connectTls({ hostname: "localhost", port, caCerts: [authority] });
+      const encode = (text: string) => new TextEncoder().encode(text);
+      const frame = (message: object) => {
+        const payload = encode(`${JSON.stringify(message)}\n`);
+        return transport === "tcp" ? payload : webSocketBytes({ opcode: OPCODE.text, payload });
+      };
+      if (transport !== "tcp") {
+        await deaf.write(encode(["GET /v1/ws HTTP/1.1", "Host: localhost", ...UPGRADE, "", ""].join("\r\n")));
+      }
+      await deaf.write(frame(HELLO));
+      const many = Uint8Array.from(
+        Array.from({ length: 2_000 }, () => [...frame({ id: 2, op: "status" })]).flat(),
+      );
+      const BYTES_MAX = 100_000_000;
+      let sent = 0;
+      const sending = (async () => {
+        while (sent < BYTES_MAX) sent += await deaf.write(many.subarray(sent % many.length));
+      })();
+      // Ends with the connection.
+      sending.catch(() => {});
+      // Until nothing more is taken while the daemon answers another client many times.
+      for (let before = -1; sent > before;) {
+        before = sent;
+        for (let count = 0; count < 200; count++) await polite.who("a");
+      }
+      ok(sent < BYTES_MAX / 2, `${sent} bytes were taken`);
+      daemon.kill("SIGKILL");
+      await rejects(sending);
+    },
+  });
+}
