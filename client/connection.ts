@@ -28,9 +28,6 @@ import type {
 } from "./protocol/messages.ts";
 import type { OpenTransport, Renewer, Transport, TransportEvents } from "./transport/transport.ts";
 
-/** The cause of the end of a connection that this client has given up. */
-export const SILENCE = new Error("the server did not answer");
-
 /** Listens to a connection. Neither method may throw. */
 export interface ConnectionListener {
   /** Handles a message. */
@@ -91,13 +88,11 @@ export class Connection implements TransportEvents {
    */
   watch(clock: Clock, beatMs: number, ask: () => void): void {
     if (this.#isOver) return;
-    this.#stopBeats();
     this.#stopBeats = clock.after(beatMs, () => {
       this.#silentBeats = this.#wasHeard ? 0 : this.#silentBeats + 1;
       this.#wasHeard = false;
       if (this.#silentBeats === SILENT_BEATS_MAX) {
-        const why = `nothing was heard of the server for ${Math.round(SILENT_BEATS_MAX * beatMs)} ms`;
-        return this.#break(why, { cause: SILENCE });
+        return this.#break(`nothing was heard of the server for ${SILENT_BEATS_MAX * beatMs} ms`);
       }
       this.watch(clock, beatMs, ask);
       if (this.#silentBeats === 1) ask();

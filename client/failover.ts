@@ -23,7 +23,6 @@
 import { abortingWith, onAbort } from "./abort.ts";
 import type { Dial } from "./address.ts";
 import { type Clock, keepingAlive } from "./clock.ts";
-import { SILENCE } from "./connection.ts";
 import { ConnectionError, LockError } from "./errors.ts";
 import { STOP_MS_MAX } from "./lease.ts";
 import type { Lock } from "./lock.ts";
@@ -270,7 +269,7 @@ export class Failover implements SessionEvents {
     if (entry === undefined || this.#end !== undefined) return;
     this.#tellDisconnected(entry, error, true);
     const search = abortingWith(this.#closing.signal);
-    this.#run(this.#resume(entry, search, error).finally(() => search.abort()));
+    this.#run(this.#resume(entry, search).finally(() => search.abort()));
   }
 
   /** Called by sessions alone. */
@@ -371,12 +370,7 @@ export class Failover implements SessionEvents {
     openTransport: OpenTransport,
     signal: AbortSignal,
   ): Promise<void> {
-    const options = {
-      ...this.#options.introduction,
-      clock: this.clock,
-      events: this,
-      hasOthers: this.#options.servers.length > 1,
-    };
+    const options = { ...this.#options.introduction, clock: this.clock, events: this };
     const session = await Session.open(openTransport, options, signal);
     if (signal.aborted || (isChoosy && session.hello.storeAway)) {
       this.#run(session.close(FOUND));
@@ -404,14 +398,11 @@ export class Failover implements SessionEvents {
    * Tries the servers until a session without a connection is resumed or has ended: its grace is over, or a
    * server said that it is gone. In a cluster every daemon can resume it.
    */
-  async #resume(entry: Entry, search: AbortController, why: ConnectionError): Promise<void> {
+  async #resume(entry: Entry, search: AbortController): Promise<void> {
     const { session, address: home } = entry;
     const { servers, reconnect } = this.#options;
     // Another daemon of the directory continues the session once this one has ended.
     const places = [home, ...servers.filter((address) => address !== home)];
-    // A daemon that was silent would take the time that the locks have left.
-    const isElsewhere = why.cause === SILENCE && session.hello.guarantee === "quorum";
-    if (isElsewhere) places.push(places.shift()!);
     const rounds = this.#rounds;
     const delayMs = (round: number) => Math.min(this.#delayMs(round), RESUME_MS_MAX);
     if (rounds > 0) await pause(this.clock, delayMs(rounds - 1), search.signal);
@@ -420,11 +411,7 @@ export class Failover implements SessionEvents {
       for (const address of places) {
         if (session.end !== undefined) return;
         // Leaves time for a second round. When all have stood still, an answer takes a while.
-        let leftMs = session.remainingMs();
-        if (isElsewhere) {
-          session.locks.forEach((lock) => leftMs = Math.min(leftMs, lock.remaining() || Infinity));
-        }
-        const aloneMs = Math.min(Math.max(leftMs / (places.length + 1), NEXT_MS), ROUND_MS);
+        const aloneMs = Math.min(Math.max(session.remainingMs() / (places.length + 1), NEXT_MS), ROUND_MS);
         try {
           return await this.#attempt({ address, aloneMs, search, failures }, async (open, signal) => {
             try {

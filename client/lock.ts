@@ -262,8 +262,6 @@ export interface LockSession {
   validMs(): number;
   /** Asks the server to confirm the locks. */
   prove(): Promise<void>;
-  /** Reports that a lock ends unless it is renewed within `ttlMs`. */
-  heedTtl(ttlMs: number): void;
   /** Reports that the release of a disposed lock failed. */
   releaseFailed(lock: Lock, error: LockError): void;
 }
@@ -469,10 +467,7 @@ class SessionLock implements Lock {
     const { renewer } = this.#session;
     const lifeMs = this.#held ? this.#lease.renewedLifeMs : undefined;
     if (lifeMs === undefined) renewer?.drop(this.id);
-    else {
-      renewer?.keep(this.id, lifeMs);
-      this.#session.heedTtl(lifeMs);
-    }
+    else renewer?.keep(this.id, lifeMs);
   }
 
   /** Handles a resume that found the lock in another mode. */

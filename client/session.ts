@@ -37,8 +37,6 @@ import type { WatchListener } from "./watch.ts";
 
 /** How long a server may take to hang up after a bye, in milliseconds. */
 const BYE_MS_MAX = 1_000;
-/** A shorter `ttl` counts as this, in milliseconds: no server is left for a silence of less than a second. */
-const HEEDED_TTL_MS_MIN = 3_000;
 
 /** Authenticates the client: an access key, or a function that returns the current one. */
 export type AccessKey = string | (() => string | undefined | PromiseLike<string | undefined>);
@@ -50,8 +48,6 @@ export interface SessionOptions {
   readonly graceMs?: number | undefined;
   readonly clock: Clock;
   readonly events: SessionEvents;
-  /** Whether the client knows other servers. */
-  readonly hasOthers?: boolean;
 }
 
 /** Listens to the state of a session. None of these methods may throw. */
@@ -89,8 +85,6 @@ export class Session implements ConnectionListener, LockSession {
   #validity: Lease | undefined;
   /** The server's last refusal to resume the session. */
   #refusal: LockError | undefined;
-  /** The shortest `ttl` of its locks since it had none, in milliseconds; see {@link heedTtl}. */
-  #shortestTtlMs = Infinity;
   #isDraining = false;
   #end: ConnectionError | undefined;
 
@@ -184,26 +178,6 @@ export class Session implements ConnectionListener, LockSession {
       this.#hearTime(answer);
       this.#proved(sentMs, answer.validFor);
     }).answer;
-  }
-
-  heedTtl(ttlMs: number): void {
-    // Only in a cluster can another server continue the session while this one is silent.
-    if (!this.#options.hasOthers || this.hello.guarantee !== "quorum") return;
-    const before = this.#shortestTtlMs;
-    this.#shortestTtlMs = this.locks.size > 1 ? Math.min(before, ttlMs) : ttlMs;
-    if (this.#shortestTtlMs !== before) this.#watchSilence();
-  }
-
-  /**
-   * Detects silence early enough to resume within the grace, and before a `ttl` is over. Without a grace, the
-   * lease of the session does that.
-   */
-  #watchSilence(): void {
-    const { grace, heartbeatMs } = this.hello;
-    if (grace === undefined) return;
-    const lifeMs = Math.min(grace, Math.max(this.#shortestTtlMs, HEEDED_TTL_MS_MIN));
-    const beatMs = Math.min(heartbeatMs || Infinity, lifeMs / SILENT_BEATS_MAX ** 2);
-    this.#connection?.watch(this.clock, beatMs, () => this.#showLife());
   }
 
   releaseFailed(lock: Lock, error: LockError): void {
@@ -368,8 +342,13 @@ export class Session implements ConnectionListener, LockSession {
     this.#connection = connection;
     this.#hello = hello;
     this.#hearTime(hello);
-    const { session, secret, validFor } = hello;
-    this.#watchSilence();
+    const { session, secret, grace, heartbeatMs, validFor } = hello;
+    if (grace !== undefined) {
+      // Silence has to be detected early enough to resume within the grace. Without a grace, it ends the
+      // session.
+      const beatMs = Math.min(heartbeatMs || Infinity, grace / SILENT_BEATS_MAX ** 2);
+      connection.watch(this.clock, beatMs, () => this.#showLife());
+    }
     if (isNew) {
       if (secret !== undefined) this.#identity = { session, secret };
       this.#beginLeases(hello, sentMs);

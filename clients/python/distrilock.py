@@ -54,7 +54,6 @@ __version__ = "0.1.0"
 
 PORT = 13123
 ANSWER_SECONDS = 2.0  # how long after its end the answer to a wait may come
-HEEDED_TTL_MIN = 3.0  # a shorter `ttl` counts as this: no server is left for a silence of less than a second
 RESUME_SECONDS_MAX = 1.0  # longest pause between two attempts to connect
 SLICE_SECONDS = 2.0  # how often the thread reads the clock: its timers stand still while the machine sleeps
 BESIDE_SECONDS = 1.0  # after that long a silence of a server the next one is tried, too
@@ -799,7 +798,7 @@ class _Session:
         self._locks.pop(lock_id, None)
         if lock is not None:
             self._locks[lock_id] = lock
-            self.due = min(self.due, lock._until, lock._renew_at, _now() + lock._ttl / SILENT_BEATS_MAX**2)
+            self.due = min(self.due, lock._until, lock._renew_at)
 
     def patience(self) -> float:
         """Returns how long to wait for an answer on the way out: less when others have been waited for."""
@@ -978,22 +977,13 @@ class _Session:
             self.put(_Request("release", {"lock": self._lost.popleft()[1]}))
         times += [at for at, _ in self._lost]
         if self._socket is not None:
-            # Another server has to continue the session before a `ttl` is over, too.
-            ttls = [lock._ttl for lock in self._locks.values()] if self._can_move() else []
-            beat = min(self._beat, max(min(ttls, default=math.inf), HEEDED_TTL_MIN) / SILENT_BEATS_MAX**2)
-            self._ping_at = min(self._ping_at, now + beat)
-            silent_at = self._heard + SILENT_BEATS_MAX * beat
+            silent_at = self._heard + SILENT_BEATS_MAX * self._beat
             if now >= silent_at:
-                raise TimeoutError("nothing was heard of the server")
+                raise ConnectionResetError("nothing was heard of the server")
             if now >= self._ping_at:
                 self.ping()
-                self._ping_at = now + beat
             times += [silent_at, self._ping_at]
         self.due = min(time for time in times if time > now)
-
-    def _can_move(self) -> bool:
-        """Tells whether another server can continue the session while this one has it."""
-        return "secret" in self.hello and self.hello["guarantee"] == "quorum" and len(self._client._servers) > 1
 
     def _prove(self, answer: Message, sent: float) -> None:
         """Notes a sign of life that was asked for at `sent`."""
@@ -1008,9 +998,6 @@ class _Session:
         """
         client = self._client
         places = [self._address, *(one for one in client._servers if one != self._address)]
-        is_elsewhere = isinstance(cause, TimeoutError) and self._can_move()
-        if is_elsewhere:
-            places.append(places.pop(0))  # A daemon that was silent would take the time that the locks have left.
         attempts: List[_Attempt] = []
         count, next_at = 0, 0.0
         try:
@@ -1039,9 +1026,6 @@ class _Session:
                     # A server that does not answer must leave time for the others. A slow attempt goes on beside
                     # the next one.
                     share = (until - _now()) / (len(places) + 1)
-                    if is_elsewhere and self._locks:
-                        left = min(lock._until for lock in self._locks.values()) - _now()
-                        share = min(share, max(left / (len(places) + 1), BESIDE_SECONDS))
                     attempt = _Attempt(self, places[count % len(places)], min(share, client._connect_timeout))
                     count += 1
                     next_at = _now() + _backoff(count // len(places))

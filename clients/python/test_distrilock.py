@@ -826,17 +826,6 @@ class ClockTest(unittest.TestCase):
         with FakeServer({"storeAway": True}) as only, distrilock.connect(only.url) as client:
             self.assertTrue(client.ask("status")["ok"])
 
-    def test_session_goes_on_at_another_server_of_a_cluster_before_a_ttl_is_over(self) -> None:
-        hello = {"guarantee": "quorum", "grace": 600_000, "secret": "x"}
-        locks = [{"lock": 2, "name": "a", "mode": "EX", "token": 7}]
-        with FakeServer(hello) as silent, FakeServer({**hello, "resumed": True, "locks": locks}) as other:
-            with distrilock.connect([silent.url, other.url], grace=600) as client:
-                lock = client.acquire("a", ttl=6)
-                silent.is_silent = True
-                while other.heard.get(timeout=PATIENCE) != "renew":
-                    pass
-                self.assertTrue(lock.release())
-
     def test_wait_that_an_outage_has_ended_goes_on_while_the_store_is_away(self) -> None:
         with FakeServer({}) as first, FakeServer({}) as second:
             first.before["acquire"] = lambda: "DRAINING"

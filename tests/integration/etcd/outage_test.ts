@@ -117,8 +117,6 @@ Deno.test({
     const servers = storm.servers(0);
     await using holder = await connect(servers[1]!);
     await using waiter = await connect(servers);
-    await using renewing = await connect(servers, { grace: 60_000 });
-    const short = await renewing.acquire("short", { ttl: 9_000 });
     const held = await holder.acquire("x");
     const next = waiter.acquire("x");
     // When the test fails before.
@@ -132,7 +130,6 @@ Deno.test({
     await held.release();
     await within("all have their locks", Promise.all([next, fresh.acquire("y"), job]), LONG_MS);
     deepEqual(await job, { code: 0, output: "ran\n", errors: "" });
-    await short.renew();
   },
 });
 

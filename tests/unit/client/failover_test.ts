@@ -8,8 +8,6 @@ import { deepEqual, equal, match, notEqual, ok, rejects } from "node:assert/stri
 import { connectWith } from "../../../client/connect.ts";
 import { ConnectionError, LockLostError, LockTimeoutError } from "../../../client/errors.ts";
 import { BACKOFF_MS_MAX } from "../../../client/failover.ts";
-import type { Lock } from "../../../client/lock.ts";
-import type { HelloAnswer } from "../../../client/protocol/messages.ts";
 import type { StatusEvent } from "../../../client/watch.ts";
 import { HandClock } from "./hand_clock.ts";
 import {
@@ -179,8 +177,6 @@ Deno.test("Client.acquire whose session an outage has ended waits on while the s
   await refused;
 });
 
-const QUORUM = { guarantee: "quorum" } as const;
-
 Deno.test("[P-106] connect goes to the first server that reaches its store, and stays at one that does not if none does", async () => {
   for (const [away, tried] of [[1, ["one", "two"]], [4, ["one", "two", "three", "one"]]] as const) {
     const [network, clock] = [new ScriptedNetwork(), new HandClock()];
@@ -195,41 +191,6 @@ Deno.test("[P-106] connect goes to the first server that reaches its store, and 
     deepEqual(network.tried, tried);
     for (const { server } of network.dialled.slice(0, -1)) server.take("bye");
   }
-});
-
-/** A client of a cluster with a long grace, and a lock with a short `ttl`. */
-async function openWithTtl(): Promise<Opened & { lock: Lock; resumed: Partial<HelloAnswer> }> {
-  const opened = await openClient({ reconnect: true, grace: 60_000 }, URLS, QUORUM);
-  const lock = await grantedLock(opened, "a", { ttl: 9_000 });
-  const locks = [{ lock: lock.id, name: "a", mode: "EX", token: lock.token }] as const;
-  return { ...opened, lock, resumed: { ...QUORUM, resumed: true, locks } };
-}
-
-for (const silent of [["one"], ["one", "two"]]) {
-  Deno.test(`[I-6] Client resumes at another daemon of a cluster before a ttl is over (silent: ${silent})`, async () => {
-    const { network, clock, lock, resumed } = await openWithTtl();
-    while (network.tried.length <= silent.length && lock.held) {
-      await clock.advance(100);
-      await settle();
-    }
-    deepEqual(network.tried, ["one", "two", "three"].slice(0, silent.length + 1));
-    network.server.welcome(resumed);
-    await settle();
-    const { server } = network;
-    for (const { id, op } of server.received) if (op === "renew") server.say({ id, ok: true, lock: lock.id });
-    await settle();
-    ok(lock.remaining() > 4_000, `${lock.remaining()}`);
-  });
-}
-
-Deno.test("[I-6] Client stays at a daemon that answers pings, though a renewal is slow or the program busy", async () => {
-  const { network, clock, server, lock } = await openWithTtl();
-  for (let step = 0; step < 4; step++) {
-    clock.stall(2_000);
-    await clock.advance(1);
-    for (const { id, op } of server.received.splice(0)) if (op === "ping") server.say({ id, ok: true });
-  }
-  deepEqual([network.tried, lock.held], [["one"], true]);
 });
 
 for (const connectTimeoutMs of [2_000, 10_000]) {
