@@ -372,8 +372,7 @@ export class HttpServer {
   #beginTls(socket: Socket): void {
     const { remoteAddress = "", remotePort } = socket;
     const { scheduler } = this.#options.connections;
-    const options = { secureContext: this.#secureContext!, scheduler, peer: remoteAddress };
-    const stream = decrypt(socket, { ...options, protocols: ["http/1.1"] });
+    const stream = decrypt(socket, { secureContext: this.#secureContext!, scheduler, peer: remoteAddress });
     Object.defineProperties(stream, {
       remoteAddress: { value: remoteAddress },
       remotePort: { value: remotePort },

@@ -5,6 +5,7 @@
  * @module
  */
 import { Buffer } from "node:buffer";
+import { nextTick } from "node:process";
 import { Duplex } from "node:stream";
 import { createSecureContext, type SecureContext, TLSSocket } from "node:tls";
 import type { Connections, Scheduler } from "./connections.ts";
@@ -181,8 +182,6 @@ export interface TlsOptions {
   readonly scheduler: Pick<Scheduler, "run">;
   /** The address whose share of the time decryption takes. */
   readonly peer: string;
-  /** The protocols that may be agreed on (RFC 7301). */
-  readonly protocols?: string[];
 }
 
 /**
@@ -191,7 +190,7 @@ export interface TlsOptions {
  * The runtime decrypts all that it gets at once, also while the stream is paused, and keeps it without a
  * limit (seen with 2.9.6). So it gets one piece at a time: when more is wanted, and in the peer's turn.
  */
-export function decrypt(raw: Duplex, { secureContext, scheduler, peer, protocols }: TlsOptions): TLSSocket {
+export function decrypt(raw: Duplex, { secureContext, scheduler, peer }: TlsOptions): TLSSocket {
   const gate = new Duplex({
     allowHalfOpen: true,
     read() {},
@@ -202,7 +201,7 @@ export function decrypt(raw: Duplex, { secureContext, scheduler, peer, protocols
       done(error);
     },
   });
-  const stream = new TLSSocket(gate, { isServer: true, secureContext, ALPNProtocols: protocols });
+  const stream = new TLSSocket(gate, { isServer: true, secureContext });
   // The stream above reports the same errors.
   for (const each of [raw, gate]) each.on("error", () => {});
   raw.on("close", () => stream.destroy());
@@ -211,6 +210,8 @@ export function decrypt(raw: Duplex, { secureContext, scheduler, peer, protocols
   for (const event of ["resume", "close"]) stream.on(event, () => wake());
   const client = { workedMs: 0, peer, conversation: { introduced: false } };
   const feed = async () => {
+    // The stream starts in the next tick. It would throw there, past all handlers, if it had failed before.
+    await new Promise((resolve) => nextTick(resolve));
     for await (const bytes of raw.iterator({ destroyOnReturn: false })) {
       for (let at = 0; at < bytes.length && !stream.destroyed; at += BUFFER_BYTES) {
         while (isSecure && !stream.readableFlowing && !stream.destroyed) {

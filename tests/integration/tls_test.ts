@@ -8,6 +8,7 @@ import { type LogFields, SILENT_LOG } from "../../server/base/log.ts";
 import { type Certificates, hasOpenssl, makeCertificates } from "../support/certificates.ts";
 import { startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { within } from "../support/eventually.ts";
+import { overTcp } from "../support/hostile_input.ts";
 import { UPGRADE } from "../support/raw_http.ts";
 import { OPCODE, webSocketBytes } from "../support/raw_web_socket.ts";
 
@@ -359,3 +360,28 @@ for (const transport of ["tcp", "websocket"]) {
     },
   });
 }
+
+Deno.test({
+  name: "handshakes that fail at their first bytes end their connections and nothing else, on both ports",
+  ignore,
+  async fn() {
+    using files = temporaryDirectory();
+    using directory = temporaryDirectory();
+    const { ca, cert, key } = makeCertificates(files.path, "right");
+    const flags = ["--tls-cert", cert, "--tls-key", key];
+    await using daemon = await startDaemonProcess(directory.path, flags, {}, [`--allow-read=${files.path}`]);
+    const authority = Deno.readTextFileSync(ca);
+    await using client = await connect(`distrilocks://localhost:${daemon.tcpPort}`, { ca: authority });
+    const lock = await client.acquire("a");
+    for (let count = 0; count < 40; count++) {
+      await overTcp({ tcpPort: count % 2 ? daemon.tcpPort : daemon.httpPort }, [
+        Uint8Array.of(0x16, ...new Uint8Array(20).fill(0x78)),
+      ]);
+    }
+    equal(await lock.verify(), true);
+    const place = { hostname: "localhost", port: daemon.httpPort, caCerts: [authority] };
+    const old = await Deno.connectTls({ ...place, alpnProtocols: ["http/1.0"] });
+    await old.write(new TextEncoder().encode("GET /livez HTTP/1.0\r\n\r\n"));
+    match(await within("the answer", new Response(old.readable).text()), /^HTTP\/1.1 200 /);
+  },
+});
