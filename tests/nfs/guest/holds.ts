@@ -3,7 +3,14 @@
  *
  * @module
  */
-import { type Client, connect, type Lock, LockError, type Mode } from "../../../client/mod.ts";
+import {
+  type Client,
+  connect,
+  type ConnectOptions,
+  type Lock,
+  LockError,
+  type Mode,
+} from "../../../client/mod.ts";
 import type { DaemonProcess } from "../../support/daemon.ts";
 import { checkHistory, type History, type Hold } from "../../support/history.ts";
 import { exportedDirectory, startOn } from "./stage.ts";
@@ -62,12 +69,12 @@ export interface TwoHosts extends AsyncDisposable {
 }
 
 /** Starts them. */
-export async function twoHosts(): Promise<TwoHosts> {
+export async function twoHosts(ofA: ConnectOptions = {}): Promise<TwoHosts> {
   await using started = new AsyncDisposableStack();
   const directory = exportedDirectory();
   const one = started.use(await startOn("a", directory));
   const other = started.use(await startOn("b", directory));
-  const a = started.use(await connect(one.url, { name: "a" }));
+  const a = started.use(await connect(one.url, { name: "a", ...ofA }));
   const b = started.use(await connect(other.url, { name: "b" }));
   const all = started.move();
   return { one, other, a, b, beliefs: new Beliefs(), [Symbol.asyncDispose]: () => all.disposeAsync() };

@@ -20,7 +20,9 @@ function stopwatch(): () => string {
 }
 
 Deno.test("[I-1] [I-3] [I-14] a daemon that stands still keeps its locks as long as its process lives, its clients stop believing, and it takes nothing again", async () => {
-  await using hosts = await twoHosts();
+  const stoppedMs = LEASE_MS + 2_000;
+  // By default a client gives up sooner than its daemon is stopped here.
+  await using hosts = await twoHosts({ connectTimeoutMs: 2 * stoppedMs });
   const { one, a, b, beliefs } = hosts;
   const resource = new GuardedResource();
   const held = await beliefs.acquire(a, "held");
@@ -42,7 +44,7 @@ Deno.test("[I-1] [I-3] [I-14] a daemon that stands still keeps its locks as long
   const sinceStop = stopwatch();
   await soon("the loss", () => held.lock.signal.aborted);
   const lost = sinceStop();
-  await pause(stopMs + LEASE_MS + 2_000 - performance.now());
+  await pause(stopMs + stoppedMs - performance.now());
   ok(!taken, "the kernel of its host keeps the lease");
   one.kill("SIGCONT");
   const sinceGo = stopwatch();
