@@ -205,6 +205,8 @@ export function decrypt(raw: Duplex, { secureContext, scheduler, peer }: TlsOpti
   // The stream above reports the same errors.
   for (const each of [raw, gate]) each.on("error", () => {});
   raw.on("close", () => stream.destroy());
+  // Only a stream that a server of `node:tls` has made reports a bad record as an `error`.
+  stream.on("_tlsError", (error) => stream.destroy(error));
   let [isSecure, wake] = [false, () => {}];
   stream.on("secure", () => isSecure = true);
   for (const event of ["resume", "close"]) stream.on(event, () => wake());
@@ -217,6 +219,8 @@ export function decrypt(raw: Duplex, { secureContext, scheduler, peer }: TlsOpti
         while (isSecure && !stream.readableFlowing && !stream.destroyed) {
           await new Promise<void>((resolve) => wake = resolve);
         }
+        // What follows the peer's close_notify would be kept, too.
+        if (stream.readableEnded) break;
         await scheduler.run(client, () => gate.push(bytes.subarray(at, at + BUFFER_BYTES)));
       }
     }

@@ -5,6 +5,7 @@ import { ConnectionError } from "../../client/errors.ts";
 import { type Transport } from "../../client/transport/transport.ts";
 import { socketOpener } from "../../client/transport/sockets.ts";
 import { type LogFields, SILENT_LOG } from "../../server/base/log.ts";
+import { isConnectionError } from "../../server/transport/port.ts";
 import { type Certificates, hasOpenssl, makeCertificates } from "../support/certificates.ts";
 import { startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { within } from "../support/eventually.ts";
@@ -385,3 +386,50 @@ Deno.test({
     match(await within("the answer", new Response(old.readable).text()), /^HTTP\/1.1 200 /);
   },
 });
+
+Deno.test({
+  name: "[P-60] a record that cannot be decrypted ends its connection, on both ports",
+  ignore,
+  async fn() {
+    using files = temporaryDirectory();
+    using directory = temporaryDirectory();
+    const { ca, cert, key } = makeCertificates(files.path, "right");
+    const patience = ["--hello-timeout", "1h", "--request-timeout", "1h"];
+    const flags = ["--tls-cert", cert, "--tls-key", key, ...patience];
+    await using daemon = await startDaemonProcess(directory.path, flags, {}, [`--allow-read=${files.path}`]);
+    const requests = [[daemon.tcpPort, `${JSON.stringify(HELLO)}\n`], [
+      daemon.httpPort,
+      "GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n",
+    ]] as const;
+    for (const [port, request] of requests) {
+      // A relay, to get below TLS.
+      using listener = Deno.listen({ hostname: "127.0.0.1", port: 0 });
+      const plain = await Deno.connect({ port: listener.addr.port });
+      using near = await listener.accept();
+      using far = await Deno.connect({ port });
+      const [up, down] = [passOn(near, far), passOn(far, near)];
+      const secure = await Deno.startTls(plain, {
+        hostname: "localhost",
+        caCerts: [Deno.readTextFileSync(ca)],
+      });
+      await secure.write(new TextEncoder().encode(request));
+      await secure.read(new Uint8Array(4_096));
+      await far.write(Uint8Array.of(0x17, 3, 3, 0, 32, ...new Uint8Array(32)));
+      await within("the daemon hangs up", down);
+      secure.close();
+      await up;
+    }
+  },
+});
+
+/** Passes bytes on until one of the connections has ended. */
+async function passOn(from: Deno.TcpConn, to: Deno.TcpConn): Promise<void> {
+  const buffer = new Uint8Array(65_536);
+  try {
+    for (let count = await from.read(buffer); count !== null; count = await from.read(buffer)) {
+      for (let sent = 0; sent < count;) sent += await to.write(buffer.subarray(sent, count));
+    }
+  } catch (error) {
+    if (!isConnectionError(error)) throw error;
+  }
+}
