@@ -847,9 +847,7 @@ export class EtcdStore implements Store {
     const isWeaker = covers(lock.mode, mode);
     const limit = waitMs === 0 ? undefined : this.#refuseWait(session, { names: [], count: 1, request });
     const isTry = waitMs === 0 || limit !== undefined || isWeaker;
-    let wasRepeated = false;
     const outcome = await this.#sessions.decide(session, (guard, isRepeated) => {
-      wasRepeated = isRepeated;
       // The task that ended the lock has also handled the conversion.
       if (isRepeated && lock.state === "ended") return undefined;
       if (reply.isGiven && !isWeaker) return undefined;
@@ -876,11 +874,7 @@ export class EtcdStore implements Store {
     const { succeeded, answers, revision } = outcome;
     const [, old, next, queued] = succeeded ? [] : answers;
     const created = succeeded ? revision : next?.entries[0]?.created;
-    if (created !== undefined) {
-      // An earlier copy may have left a wait.
-      if (wasRepeated) this.#deleteLater(session, [key]);
-      return this.#finishConversion(conversion, created, { isWeaker });
-    }
+    if (created !== undefined) return this.#finishConversion(conversion, created, { isWeaker });
     if (!old?.entries[0]) return this.#endConversion(conversion, notHeld(reply, reply.what));
     if (!queued?.branch?.succeeded) {
       const busy = () => this.#blockedConversion(conversion, "BUSY");

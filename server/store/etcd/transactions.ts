@@ -219,7 +219,13 @@ export class Transactions {
     };
     return {
       when: [...own, ...free],
-      then: [remove(hold), put(next, JSON.stringify(value), guard.lease), ...this.#putBlock(name, block)],
+      then: [
+        // An earlier copy may have left a wait, which others would grant once more.
+        remove(key),
+        remove(hold),
+        put(next, JSON.stringify(value), guard.lease),
+        ...this.#putBlock(name, block),
+      ],
       otherwise: [
         get(this.#layout.session(guard.session)),
         get(hold),

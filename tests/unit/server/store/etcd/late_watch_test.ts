@@ -219,6 +219,25 @@ Deno.test("[P-104] EtcdStore refuses no try for a slot while one is free", async
   await stage.until("granted a2");
 });
 
+Deno.test("[I-7] EtcdStore leaves no wait of a conversion that is done when it is sent again", async () => {
+  await using stage = await LateStage.after("a 1 EX -> +a1\nb 1 NL -> +b1");
+  const { etcd } = stage;
+  const [holder = ""] = etcd.keys("t/h/x\x004");
+  let count = 0;
+  etcd.fate = () => {
+    // The first copy waits. Before the second one the holder goes, and after it etcd hears nothing.
+    if (++count === 1) return "answer-lost";
+    if (count === 2) etcd.transact({ when: [], then: [remove(holder)], otherwise: [] });
+    return etcd.keys("t/h/x\x005").length > 0 ? "request-lost" : "fine";
+  };
+  const heard = await stage.convert(B, 2, "PR");
+  if (heard.length === 0) await stage.until("converted b2");
+  etcd.fate = () => "fine";
+  const waits = etcd.keys("t/c/");
+  await stage.catchUp();
+  deepEqual([etcd.keys("t/h/"), waits], [["t/h/x\x005b.1"], []]);
+});
+
 Deno.test("[P-30] EtcdStore takes another number of slots for a name that was just released", async () => {
   await using stage = await LateStage.after("a 1 EX -> +a1");
   deepEqual(await stage.release(A, 1), ["released a90"]);
