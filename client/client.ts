@@ -287,8 +287,8 @@ export async function runHolding<T>(
   try {
     result = await body(lock);
   } catch (error) {
-    // What the signal has aborted says less than why it did.
-    // Not `instanceof`: under jest the errors of the runtime are of another realm.
+    // What the signal has aborted says less than why it did. Not `instanceof`: under jest the errors of the
+    // runtime are of another realm.
     const isAborted = Object(error).name === "AbortError" && lock.signal.aborted;
     await lock[Symbol.asyncDispose]();
     throw isAborted ? thrownHere(lock.signal.reason) : error;

@@ -34,6 +34,8 @@ import { StatusBoard, type WatchListener } from "./watch.ts";
 
 /** Shortest time for another round, in milliseconds. */
 const ROUND_MS_MIN = 100;
+/** From this delay of a timer on, the program counts as having been busy, in milliseconds. */
+const LATE_MS = 100;
 /** Longest delay after the first round, and longest delay at all, in milliseconds. */
 const BACKOFF_MS_FIRST = 100;
 export const BACKOFF_MS_MAX = 5_000;
@@ -330,7 +332,10 @@ export class Failover implements SessionEvents {
   async #search(search: AbortController, untilMs: number = Infinity): Promise<void> {
     const { servers, connectTimeoutMs } = this.#options;
     const failures: Failures = new Map();
-    for (let roundMs = connectTimeoutMs, isChoosy = servers.length > 1;; this.#rounds++, isChoosy = false) {
+    for (
+      let roundMs = connectTimeoutMs, needsStore = servers.length > 1;;
+      this.#rounds++, needsStore = false
+    ) {
       const first = this.#next;
       for (let index = 0; index < servers.length; index++) {
         const address = servers[(first + index) % servers.length]!;
@@ -339,7 +344,7 @@ export class Failover implements SessionEvents {
         try {
           return await this.#attempt(
             { address, aloneMs, search, failures },
-            (open, signal) => this.#enter({ address, search, isChoosy }, open, signal),
+            (open, signal) => this.#enter({ address, search, needsStore }, open, signal),
           );
         } catch (error) {
           if (search.signal.reason === FOUND) return;
@@ -358,21 +363,21 @@ export class Failover implements SessionEvents {
   }
 
   /**
-   * Opens a session at a server, and makes it the current one. `isChoosy`: unless the server does not reach
+   * Opens a session at a server, and makes it the current one. `needsStore`: unless the server does not reach
    * its store, which another one may ([P-106]).
    */
   async #enter(
-    { address, search, isChoosy }: {
+    { address, search, needsStore }: {
       readonly address: URL;
       readonly search: AbortController;
-      readonly isChoosy: boolean;
+      readonly needsStore: boolean;
     },
     openTransport: OpenTransport,
     signal: AbortSignal,
   ): Promise<void> {
     const options = { ...this.#options.introduction, clock: this.clock, events: this };
     const session = await Session.open(openTransport, options, signal);
-    if (signal.aborted || (isChoosy && session.hello.storeAway)) {
+    if (signal.aborted || (needsStore && session.hello.storeAway)) {
       this.#run(session.close(FOUND));
       signal.throwIfAborted();
       throw new ConnectionError("it does not reach its store", { code: "STORE_UNAVAILABLE" });
@@ -495,7 +500,7 @@ export class Failover implements SessionEvents {
    * too busy to hear an answer: then the server has one more second.
    */
   #afterSilence(ms: number, giveUp: () => void): () => void {
-    const lateMs = this.clock.now() + ms + ROUND_MS_MIN;
+    const lateMs = this.clock.now() + ms + LATE_MS;
     let cancel = this.clock.after(ms, () => {
       if (this.clock.now() < lateMs) giveUp();
       else cancel = this.clock.after(NEXT_MS, giveUp);

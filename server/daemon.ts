@@ -58,7 +58,7 @@ import type { openEtcdStore } from "./store/etcd/open_store.ts";
 import type { SessionId, Store, StoreEffect } from "./store/store.ts";
 import { joinInProcess } from "./transport/in_process.ts";
 import { checkCredentials, Port, type TlsCredentials } from "./transport/port.ts";
-import { Connections, httpClient } from "./transport/connections.ts";
+import { Connections, httpShare } from "./transport/connections.ts";
 import { serveTcp } from "./transport/tcp.ts";
 
 /** Longest delay of the daemon's single timer, in milliseconds. */
@@ -319,7 +319,7 @@ export class Daemon {
     const { listener, transport, access } = this.#opened.sessions.find(id) ?? {};
     if (listener?.answer) return await listener.answer(work);
     const client = access && transport === "http"
-      ? httpClient(access.account)
+      ? httpShare(access.account)
       : { workedMs: 0, peer: id, conversation: { introduced: true, account: access?.account } };
     await this.#connections.scheduler.run(client, () => this.#connections.turn(work));
   }

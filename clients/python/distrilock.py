@@ -1089,8 +1089,8 @@ class _Session:
         if not answer["ok"]:
             raise _error(answer["error"])
         # Another server may reach the store [P-106]. In the second round any is taken.
-        is_choosy = not self.hello and len(self._client._servers) > 1 and attempt.address not in self.failures
-        if is_choosy and answer.get("storeAway"):
+        needs_store = not self.hello and len(self._client._servers) > 1 and attempt.address not in self.failures
+        if needs_store and answer.get("storeAway"):
             connection.sendall(b'{"id": 1, "op": "bye"}\n')
             raise LockError("it does not reach its store", "STORE_UNAVAILABLE")
         self._socket, self._address = connection, attempt.address

@@ -27,7 +27,7 @@ import type { Command, Session, SessionListener } from "../session/session.ts";
 import { adoptSession, type Sessions } from "../session/sessions.ts";
 import type { WatchEffect } from "../session/watches.ts";
 import type { Effect, SessionId } from "../store/store.ts";
-import { type Client, httpClient } from "../transport/connections.ts";
+import { type Client, httpShare } from "../transport/connections.ts";
 import { badRequest, Refusal } from "./problem.ts";
 import type { HttpClient, RestAcquire } from "./request.ts";
 
@@ -538,7 +538,7 @@ export class HttpSession implements SessionListener {
     const isVital = "lock" in question && question.op !== "convert";
     // Bound, so that it stays in the trace of its request.
     const work = AsyncLocalStorage.bind(() => this.#session?.do({ ...question, id: request } as Command));
-    this.#parts.serve(httpClient(this.#account, { isVital }), work);
+    this.#parts.serve(httpShare(this.#account, { isVital }), work);
     return promise;
   }
 

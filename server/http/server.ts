@@ -25,7 +25,7 @@ import {
   type TlsCredentials,
   wrongPortAnswer,
 } from "../transport/port.ts";
-import { type Client, type Connections, httpClient, type HttpConnection } from "../transport/connections.ts";
+import { type Client, type Connections, type HttpConnection, httpShare } from "../transport/connections.ts";
 import { acceptWebSocket, upgradeFault } from "../transport/websocket.ts";
 import { problemAnswer } from "./problem.ts";
 import {
@@ -244,10 +244,10 @@ export class HttpServer {
     const access = request.headers.has("authorization") ? accessFor(request, this.#options.gate) : undefined;
     const isVital = VITAL_PATHS.test(request.path) && request.path !== "/metrics";
     const account = access && isAccess(access) ? access.account : peer;
-    await this.#options.connections.scheduler.run(httpClient(account, { isVital }), () => {
+    await this.#options.connections.scheduler.run(httpShare(account, { isVital }), () => {
       // Else clients that give up and ask again would make the line ever longer.
-      const isVain = request.signal.aborted && request.method === "GET" && !isVital;
-      answered = isVain ? { status: 204, headers: {} } : this.#route(request, connection);
+      const isAbandoned = request.signal.aborted && request.method === "GET" && !isVital;
+      answered = isAbandoned ? { status: 204, headers: {} } : this.#route(request, connection);
     });
     return await this.#afterPause(await answered);
   }

@@ -542,10 +542,10 @@ export interface Client {
 }
 
 /**
- * Returns a new client for some work of an HTTP request. An account has one share for such work that keeps
+ * Returns what the scheduler charges for work of an HTTP request. An account has one share for such work that keeps
  * its locks alive (`isVital`), and one for the rest. In each, work is done in its order.
  */
-export function httpClient(account: string, { isVital = false } = {}): Client {
+export function httpShare(account: string, { isVital = false } = {}): Client {
   const conversation = { introduced: true, account: `${isVital ? "vital" : "http"} ${account}` };
   return { workedMs: 0, peer: account, conversation };
 }

@@ -180,7 +180,7 @@ export class EtcdSessions {
   readonly #listener: SessionsListener;
   readonly #leases: LeaseRenewal;
   readonly #byLease = new Map<number, EtcdSession>();
-  /** When the next session may have to be suspended. */
+  /** When the next session may have to be suspended, or given up. */
   #checkDueMs = Infinity;
 
   constructor(
@@ -593,8 +593,8 @@ export class EtcdSessions {
     for (const session of this.all.values()) {
       this.check(session, now);
       const { stage, validUntilMs } = session;
-      const dueMs = validUntilMs + (stage === "suspended" ? this.#options.times.leaseMs : 0);
       if (stage !== "active" && stage !== "suspended") continue;
+      const dueMs = validUntilMs + (stage === "suspended" ? this.#options.times.leaseMs : 0);
       if (now < dueMs) this.#checkDueMs = Math.min(this.#checkDueMs, dueMs);
       else if (session.requests.values().some(({ state }) => state === "waiting")) this.giveUp(session, now);
     }
