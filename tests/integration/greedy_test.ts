@@ -2,7 +2,7 @@
 import { equal, match, ok } from "node:assert/strict";
 import { connect } from "../../client/mod.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
-import { hasOpenssl, makeCertificates } from "../support/certificates.ts";
+import { hasOpenssl, startTlsDaemon } from "../support/certificates.ts";
 import { startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";
 import { pause } from "../support/storm_players.ts";
@@ -149,15 +149,10 @@ Deno.test({
   name: "[P-86] eight clients that pipeline hold nobody up (pairs, with TLS)",
   ignore: !hasOpenssl(),
   async fn() {
-    using files = temporaryDirectory();
-    using directory = temporaryDirectory();
-    const { ca, cert, key } = makeCertificates(files.path, "right");
-    const flags = ["--tls-cert", cert, "--tls-key", key];
-    await using daemon = await startDaemonProcess(directory.path, flags, {}, [`--allow-read=${files.path}`]);
-    const authority = Deno.readTextFileSync(ca);
-    await using client = await connect(`distrilocks://localhost:${daemon.tcpPort}`, { ca: authority });
+    await using daemon = await startTlsDaemon();
+    await using client = await connect(daemon.url, { ca: daemon.ca });
     const lock = await client.acquire("polite", { ttl: 60_000 });
-    using greedy = startGreedy(daemon, "pairs", { caCerts: [authority] });
+    using greedy = startGreedy(daemon, "pairs", { caCerts: [daemon.ca] });
     await staysPolite(() => lock.renew(), greedy, "pairs");
     equal(lock.held, true);
   },

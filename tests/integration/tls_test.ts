@@ -6,8 +6,8 @@ import { type Transport } from "../../client/transport/transport.ts";
 import { socketOpener } from "../../client/transport/sockets.ts";
 import { type LogFields, SILENT_LOG } from "../../server/base/log.ts";
 import { isConnectionError } from "../../server/transport/port.ts";
-import { type Certificates, hasOpenssl, makeCertificates } from "../support/certificates.ts";
-import { startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
+import { type Certificates, hasOpenssl, makeCertificates, startTlsDaemon } from "../support/certificates.ts";
+import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { within } from "../support/eventually.ts";
 import { overTcp } from "../support/hostile_input.ts";
 import { UPGRADE } from "../support/raw_http.ts";
@@ -320,17 +320,10 @@ for (const transport of ["tcp", "websocket"]) {
     name: `[P-60] [I-11] a peer with TLS that does not read is not read either (${transport})`,
     ignore,
     async fn() {
-      using files = temporaryDirectory();
-      using directory = temporaryDirectory();
-      const { ca, cert, key } = makeCertificates(files.path, "right");
-      const flags = ["--tls-cert", cert, "--tls-key", key];
-      await using daemon = await startDaemonProcess(directory.path, flags, {}, [
-        `--allow-read=${files.path}`,
-      ]);
-      const authority = Deno.readTextFileSync(ca);
-      await using polite = await connect(`distrilocks://localhost:${daemon.tcpPort}`, { ca: authority });
+      await using daemon = await startTlsDaemon();
+      await using polite = await connect(daemon.url, { ca: daemon.ca });
       const port = transport === "tcp" ? daemon.tcpPort : daemon.httpPort;
-      using deaf = await Deno.connectTls({ hostname: "localhost", port, caCerts: [authority] });
+      using deaf = await Deno.connectTls({ hostname: "localhost", port, caCerts: [daemon.ca] });
       const encode = (text: string) => new TextEncoder().encode(text);
       const frame = (message: object) => {
         const payload = encode(`${JSON.stringify(message)}\n`);
@@ -366,13 +359,8 @@ Deno.test({
   name: "handshakes that fail at their first bytes end their connections and nothing else, on both ports",
   ignore,
   async fn() {
-    using files = temporaryDirectory();
-    using directory = temporaryDirectory();
-    const { ca, cert, key } = makeCertificates(files.path, "right");
-    const flags = ["--tls-cert", cert, "--tls-key", key];
-    await using daemon = await startDaemonProcess(directory.path, flags, {}, [`--allow-read=${files.path}`]);
-    const authority = Deno.readTextFileSync(ca);
-    await using client = await connect(`distrilocks://localhost:${daemon.tcpPort}`, { ca: authority });
+    await using daemon = await startTlsDaemon();
+    await using client = await connect(daemon.url, { ca: daemon.ca });
     const lock = await client.acquire("a");
     for (let count = 0; count < 40; count++) {
       await overTcp({ tcpPort: count % 2 ? daemon.tcpPort : daemon.httpPort }, [
@@ -380,7 +368,7 @@ Deno.test({
       ]);
     }
     equal(await lock.verify(), true);
-    const place = { hostname: "localhost", port: daemon.httpPort, caCerts: [authority] };
+    const place = { hostname: "localhost", port: daemon.httpPort, caCerts: [daemon.ca] };
     const old = await Deno.connectTls({ ...place, alpnProtocols: ["http/1.0"] });
     await old.write(new TextEncoder().encode("GET /livez HTTP/1.0\r\n\r\n"));
     match(await within("the answer", new Response(old.readable).text()), /^HTTP\/1.1 200 /);
@@ -391,12 +379,7 @@ Deno.test({
   name: "[P-60] a record that cannot be decrypted ends its connection, on both ports",
   ignore,
   async fn() {
-    using files = temporaryDirectory();
-    using directory = temporaryDirectory();
-    const { ca, cert, key } = makeCertificates(files.path, "right");
-    const patience = ["--hello-timeout", "1h", "--request-timeout", "1h"];
-    const flags = ["--tls-cert", cert, "--tls-key", key, ...patience];
-    await using daemon = await startDaemonProcess(directory.path, flags, {}, [`--allow-read=${files.path}`]);
+    await using daemon = await startTlsDaemon(["--hello-timeout", "1h", "--request-timeout", "1h"]);
     const requests = [[daemon.tcpPort, `${JSON.stringify(HELLO)}\n`], [
       daemon.httpPort,
       "GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n",
@@ -410,7 +393,7 @@ Deno.test({
       const [up, down] = [passOn(near, far), passOn(far, near)];
       const secure = await Deno.startTls(plain, {
         hostname: "localhost",
-        caCerts: [Deno.readTextFileSync(ca)],
+        caCerts: [daemon.ca],
       });
       await secure.write(new TextEncoder().encode(request));
       await secure.read(new Uint8Array(4_096));

@@ -3,6 +3,7 @@
  *
  * @module
  */
+import { type DaemonProcess, startDaemonProcess, temporaryDirectory } from "./daemon.ts";
 
 /** One authority and one server of it: paths of PEM files. */
 export interface Certificates {
@@ -23,6 +24,24 @@ export function hasOpenssl(): boolean {
     console.warn("skipped: the tests of TLS need openssl, which is not here");
     return false;
   }
+}
+
+/** Starts a daemon with TLS on a directory of its own. Its `url` is for TLS; `ca` is the authority, in PEM. */
+export async function startTlsDaemon(
+  flags: readonly string[] = [],
+): Promise<DaemonProcess & { readonly ca: string }> {
+  await using started = new AsyncDisposableStack();
+  const { path } = started.use(temporaryDirectory());
+  const { ca, cert, key } = makeCertificates(path, "right");
+  const all = ["--tls-cert", cert, "--tls-key", key, ...flags];
+  const daemon = started.use(await startDaemonProcess(`${path}/locks`, all, {}, [`--allow-read=${path}`]));
+  const resources = started.move();
+  return {
+    ...daemon,
+    url: `distrilocks://localhost:${daemon.tcpPort}`,
+    ca: Deno.readTextFileSync(ca),
+    [Symbol.asyncDispose]: () => resources.disposeAsync(),
+  };
 }
 
 /**
