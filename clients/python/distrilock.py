@@ -236,6 +236,7 @@ class Client:
 
         Raises LockTimeout when `wait` ran out, another LockError when the lock is refused, and LockLost at
         the end of the block when the lock was lost before it. An exception of the block is never hidden.
+        As a decorator it raises TypeError for an `async def` or a generator: they run after the release.
         """
         return _Block(self._hold, (names,), options)
 

@@ -542,8 +542,8 @@ export interface Client {
 }
 
 /**
- * Returns what the scheduler charges for work of an HTTP request. An account has one share for such work that keeps
- * its locks alive (`isVital`), and one for the rest. In each, work is done in its order.
+ * Returns what the scheduler charges for work of an HTTP request. An account has one share for work that
+ * keeps its locks alive (`isVital`), and one for the rest. In each, work is done in its order.
  */
 export function httpShare(account: string, { isVital = false } = {}): Client {
   const conversation = { introduced: true, account: `${isVital ? "vital" : "http"} ${account}` };

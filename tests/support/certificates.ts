@@ -26,7 +26,7 @@ export function hasOpenssl(): boolean {
   }
 }
 
-/** Starts a daemon with TLS on a directory of its own. Its `url` is for TLS; `ca` is the authority, in PEM. */
+/** Starts a daemon with TLS on a new directory. Its `url` is for TLS; `ca` is the authority, in PEM. */
 export async function startTlsDaemon(
   flags: readonly string[] = [],
 ): Promise<DaemonProcess & { readonly ca: string }> {
