@@ -12,6 +12,8 @@ import type { Conversion, Place } from "./request.ts";
 import { allConflict, CONFLICTS, MODE_BIT } from "./mode.ts";
 import { PlaceList, WaitQueue } from "./queue.ts";
 
+const NO_CONVERSIONS: ReadonlySet<Conversion> = new Set();
+
 /** One lock name. */
 export class Resource {
   /**
@@ -22,7 +24,7 @@ export class Resource {
   /** The set of their modes. */
   heldModes = 0;
   /** Conversions that could not succeed at once, in the order of their arrival. They precede the queue. */
-  readonly conversions = new Set<Conversion>();
+  conversions = NO_CONVERSIONS;
   /** The set of their new modes. */
   convertingModes = 0;
   /** The number of holders that want to be told of waiters. */
@@ -30,8 +32,8 @@ export class Resource {
   /** The waiters; created for the first one, since most names never have any. */
   queue: WaitQueue | undefined = undefined;
   readonly #counts = noCounts();
-  /** The number of conversions to each mode. */
-  readonly #converting = noCounts();
+  /** The conversions, and their number for each new mode; created for the first one, like the queue. */
+  #converting: { readonly all: Set<Conversion>; readonly counts: Record<Mode, number> } | undefined;
   #newestToken = 0;
 
   constructor(
@@ -61,6 +63,7 @@ export class Resource {
    */
   get claimedModes(): number {
     let modes = this.heldModes;
+    if (this.convertingModes === 0) return modes;
     for (const { state, mode } of this.conversions) if (state === "admitting") modes |= MODE_BIT[mode];
     return modes;
   }
@@ -147,15 +150,17 @@ export class Resource {
 
   /** Adds a conversion that has to wait. */
   addConversion(conversion: Conversion): void {
-    this.conversions.add(conversion);
-    this.#converting[conversion.mode]++;
+    const { all, counts } = this.#converting ??= { all: new Set(), counts: noCounts() };
+    this.conversions = all.add(conversion);
+    counts[conversion.mode]++;
     this.convertingModes |= MODE_BIT[conversion.mode];
   }
 
   /** Removes a conversion that has ended. */
   removeConversion(conversion: Conversion): void {
-    assert(this.conversions.delete(conversion), "a conversion is removed once");
-    if (--this.#converting[conversion.mode] === 0) this.convertingModes &= ~MODE_BIT[conversion.mode];
+    const converting = this.#converting;
+    assert(converting && converting.all.delete(conversion), "a conversion is removed once");
+    if (--converting.counts[conversion.mode] === 0) this.convertingModes &= ~MODE_BIT[conversion.mode];
   }
 
   /** Returns the places that reserve their mode without a grant: those of ADMITTING requests, and orphans. */
