@@ -146,7 +146,8 @@ export async function startDaemonProcess(
       ...ANY_PORTS,
       ...storeFlags(directory, flags),
     ],
-    env: environment,
+    // The runtime's search for a newer release has sockets for a moment, and tests count the daemon's.
+    env: { DENO_NO_UPDATE_CHECK: "1", ...environment },
     stdin: "null",
     stdout: "null",
     stderr: "piped",
