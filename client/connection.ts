@@ -186,7 +186,7 @@ export class Requests {
   readonly #others = new Set<number>();
   #sentCount = 0;
   /** How many of these the server has read, as its answers show. */
-  readCount = 0;
+  #readCount = 0;
   #isAskingForRead = false;
   #lastId: number;
   #end: ConnectionError | undefined;
@@ -253,7 +253,7 @@ export class Requests {
   #sendQueued(): void {
     for (const queue of [this.#renewals, this.#others]) {
       for (const id of queue) {
-        if (this.#sentCount - this.readCount >= UNREAD_MAX) return this.#askForRead();
+        if (this.#sentCount - this.#readCount >= UNREAD_MAX) return this.#askForRead();
         queue.delete(id);
         this.#sendNow(id);
       }
@@ -298,6 +298,11 @@ export class Requests {
     return [...this.#pending.values()].some(({ frame, op }) => frame !== undefined && op !== "ping");
   }
 
+  /** Returns how many requests the server has read; with an id, no more than up to that one. */
+  readCount(id = 0): number {
+    return Math.min(this.#readCount, this.#pending.get(id)?.place || Infinity);
+  }
+
   /** Whether a request has no answer yet. */
   has(id: number): boolean {
     return this.#pending.has(id);
@@ -310,7 +315,7 @@ export class Requests {
   repeat(waiting: ReadonlySet<number>): void {
     this.#renewals.clear();
     this.#others.clear();
-    this.#sentCount = this.readCount;
+    this.#sentCount = this.#readCount;
     for (const [id, pending] of [...this.#pending]) {
       pending.place = 0;
       if (pending.frame !== undefined && !waiting.has(id)) this.#pass(id);
@@ -327,7 +332,7 @@ export class Requests {
     if (answer.ok && !pending.accept(answer)) return false;
     this.#pending.delete(id);
     if (!answer.ok) pending.reject(errorFrom(answer.error, pending.call));
-    this.readCount = Math.max(this.readCount, pending.place);
+    this.#readCount = Math.max(this.#readCount, pending.place);
     this.#sendQueued();
     return true;
   }

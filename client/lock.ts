@@ -388,10 +388,10 @@ class SessionLock implements Lock {
       (answer) => this.#converted(answer),
     );
     this.#lastConvert = asked.id;
-    const end = await endOfWait(this.#session, asked.answer, { wait, signal });
+    const end = await endOfWait(this.#session, asked, { wait, signal });
     if (end === undefined) return await keepingAlive(this.#session.clock, this.#heeding(asked.answer));
     const withdrawn = requests.withdraw(asked);
-    const isAnswered = end.isAnswered && await endOfWait(this.#session, withdrawn, { wait: 0 }) === undefined;
+    const isAnswered = end.isAnswered && !await endOfWait(this.#session, { answer: withdrawn }, { wait: 0 });
     // A conversion that succeeded before its cancel arrived stays done.
     if (!isAnswered || (await withdrawn)[1].status === "rejected") throw end.reason;
   }
@@ -682,10 +682,11 @@ export class Locks {
     // After a wait, the delay of the grant's answer is unknown. A renewal starts at a known time, and returns
     // what is left.
     const confirmed = answer.then((lock) => isLate ? keepingAlive(clock, this.#confirmed(lock)) : lock);
-    const end = await endOfWait(this.session, confirmed, { wait: fields.wait, signal });
+    const asked = { id, answer: confirmed };
+    const end = await endOfWait(this.session, asked, { wait: fields.wait, signal });
     if (end === undefined) return await keepingAlive(clock, confirmed);
-    const withdrawn = this.#withdraw({ id, answer: confirmed });
-    if (end.isAnswered) await endOfWait(this.session, withdrawn, { wait: 0 });
+    const withdrawn = this.#withdraw(asked);
+    if (end.isAnswered) await endOfWait(this.session, { answer: withdrawn }, { wait: 0 });
     throw end.reason;
   }
 
@@ -794,14 +795,15 @@ export class Locks {
  */
 async function endOfWait(
   session: LockSession,
-  answer: Promise<unknown>,
+  { id, answer }: { readonly id?: number; readonly answer: Promise<unknown> },
   { wait, signal }: ConvertOptions,
 ): Promise<{ readonly reason: unknown; readonly isAnswered: boolean } | undefined> {
   const { clock, requests } = session;
   const overdue = new AbortController();
   let stop = () => {};
   const look = (readBefore: number) => {
-    const { readCount } = requests;
+    // A try has no time of its own that could be over: it waits for its turn while the server answers others.
+    const readCount = requests.readCount(wait === 0 ? undefined : id);
     // The server may read thousands of requests before this one, or this process was too busy to hear it.
     if (readCount === readBefore) overdue.abort();
     else stop = clock.after(ANSWER_MS / 2, () => look(readCount));

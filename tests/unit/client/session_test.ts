@@ -879,6 +879,24 @@ Deno.test("[I-17] Client.tryAcquire hears the answer when its process was busy, 
   ok(await second);
 });
 
+Deno.test("[I-17] waits end in time though the server answers later requests", async () => {
+  const opened = await openClient();
+  const { client, server, clock } = opened;
+  const lock = await grantedLock(opened, "a", { mode: "PR" });
+  const waits = [client.acquire("b", { wait: 1_000 }), lock.convert("EX", { wait: 1_000 })];
+  for (const wait of waits) wait.catch(() => {});
+  server.take("acquire");
+  server.take("convert");
+  for (let count = 0; count < 6; count++) {
+    for (const wait of waits) equal(await stateOf(wait), "pending");
+    const verifying = lock.verify();
+    server.say({ id: server.take("verify").id, ok: true, lock: lock.id, token: lock.token });
+    await verifying;
+    await clock.advance(500);
+  }
+  for (const wait of waits) equal(await stateOf(wait), "rejected");
+});
+
 const VALID_MS = 30_000;
 const SURELY_VALID_MS = 28_500;
 
