@@ -1,14 +1,17 @@
 // TLS on both ports, and certificates that are replaced while connections live.
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
+import { once } from "node:events";
+import { Duplex } from "node:stream";
+import { connect as connectTls } from "node:tls";
 import { connect } from "../../client/connect.ts";
 import { ConnectionError } from "../../client/errors.ts";
 import { type Transport } from "../../client/transport/transport.ts";
 import { socketOpener } from "../../client/transport/sockets.ts";
 import { type LogFields, SILENT_LOG } from "../../server/base/log.ts";
-import { isConnectionError } from "../../server/transport/port.ts";
+import { decrypt, isConnectionError, secureContext } from "../../server/transport/port.ts";
 import { type Certificates, hasOpenssl, makeCertificates, startTlsDaemon } from "../support/certificates.ts";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
-import { within } from "../support/eventually.ts";
+import { eventually, within } from "../support/eventually.ts";
 import { overTcp } from "../support/hostile_input.ts";
 import { UPGRADE } from "../support/raw_http.ts";
 import { OPCODE, webSocketBytes } from "../support/raw_web_socket.ts";
@@ -404,6 +407,35 @@ Deno.test({
     }
   },
 });
+
+Deno.test({
+  name: "[P-60] what follows a peer's close_notify is not passed to the runtime, which would keep it",
+  ignore,
+  async fn() {
+    using files = temporaryDirectory();
+    const { ca, cert, key } = makeCertificates(files.path, "server");
+    const read = (path: string) => Deno.readTextFileSync(path);
+    // Neither end of the wire passes its own end on.
+    const near: Duplex = wire(() => far);
+    const far: Duplex = wire(() => near);
+    let pieces = 0;
+    const run = <T>(_client: unknown, work: () => T) => (pieces++, Promise.resolve(work()));
+    const context = secureContext({ cert: read(cert), key: read(key) });
+    const server = decrypt(far, { secureContext: context, scheduler: { run }, peer: "" });
+    server.allowHalfOpen = true;
+    const client = connectTls({ socket: near, ca: read(ca), servername: "localhost" }).end("last words");
+    await once(server.resume(), "end");
+    const before = pieces;
+    far.push(new Uint8Array(1_000_000));
+    await eventually("the bytes are read", () => far.readableLength === 0);
+    equal(pieces, before);
+    for (const stream of [client, server]) stream.destroy();
+  },
+});
+
+function wire(peer: () => Duplex): Duplex {
+  return new Duplex({ read() {}, write: (bytes, _encoding, done) => (peer().push(bytes), done()) });
+}
 
 /** Passes bytes on until one of the connections has ended. */
 async function passOn(from: Deno.TcpConn, to: Deno.TcpConn): Promise<void> {
