@@ -127,6 +127,12 @@ export class Lease {
   /** Records that a renewal failed. */
   notRenewed(cause: unknown, asked?: AskedLife): void {
     if (asked !== undefined) this.#asked.delete(asked);
+    const isUnsure = cause instanceof LockError && cause.code === "STORE_UNAVAILABLE";
+    const { sinceMs = Infinity, lifeMs = Infinity } = this.#life ?? {};
+    // The server may count the old duration or the new one ([P-43] of `docs/protocol.md`).
+    if (isUnsure && asked !== undefined && asked.lifeMs < lifeMs) {
+      this.#live(Math.min(asked.sinceMs, sinceMs + lifeMs - asked.lifeMs), asked.lifeMs);
+    }
     this.#cause = cause;
     this.#arm();
   }

@@ -601,6 +601,7 @@ class SessionLock implements Lock {
       });
     } catch (error) {
       this.#lease.notRenewed(error, asked);
+      if (asked !== undefined) this.confide();
       throw error;
     }
   }

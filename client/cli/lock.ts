@@ -468,8 +468,11 @@ async function followConnection(
   supervisor: Supervisor,
 ): Promise<void> {
   let isKnown = true;
+  // Of the present connection, which may say so before it is reported.
+  let isDraining = false;
   for await (const event of status) {
     if (event.type === "disconnected" && event.resumable) {
+      isDraining = false;
       tell(`lost the connection to ${event.server}, trying to come back`);
     } else if (event.type === "retrying" && event.error.code !== "SESSION_GONE") {
       const { code, message } = event.error;
@@ -480,6 +483,7 @@ async function followConnection(
       tell(event.error.message);
     } else if (event.type === "connected" && event.resumed) {
       supervisor.refusal = undefined;
+      if (!isDraining) supervisor.goesOn();
       tell(`came back to ${event.server}${lock.signal.aborted ? "" : ", with the lock"}`);
     } else if (event.type === "draining" && client.guarantee === "quorum") {
       // Another daemon of the cluster will resume the session.
@@ -487,6 +491,7 @@ async function followConnection(
     } else if (event.type === "draining") {
       const soon = durationText(Math.ceil(event.closesInMs / 1_000) * 1_000);
       tell(`${event.server} leaves service: the lock ends within ${soon}, and the command with it`);
+      isDraining = true;
       supervisor.endsIn(event.closesInMs);
     }
   }

@@ -89,15 +89,21 @@ export class Supervisor {
     this.check();
   }
 
+  /** Takes {@link endsIn} back: the lock goes on at another daemon. */
+  goesOn(): void {
+    this.#mustEndMs = Infinity;
+    this.check();
+  }
+
   /** Checks the lock, and ends the command when it is time. */
   check(): void {
     if (this.#stage !== "watching") return;
     this.#disarm();
     const { lock, clock, leadMs, killAfterMs, watchdog } = this.#options;
     if (lock.signal.aborted) return this.#giveUp((lock.signal.reason as Error).message);
-    const certainMs = Math.min(lock.remaining(), this.#mustEndMs - clock.now());
-    this.#certainUntilMs = clock.now() + certainMs;
-    const leftMs = certainMs - leadMs;
+    const nowMs = clock.now();
+    this.#certainUntilMs = Math.min(nowMs + lock.remaining(), this.#mustEndMs);
+    const leftMs = this.#certainUntilMs - nowMs - leadMs;
     if (leftMs <= 0) return this.#giveUp(this.#endingText());
     if (leftMs === Infinity) return;
     watchdog.feed(leftMs + (leadMs - killAfterMs) * WATCHDOG_SHARE);

@@ -7,7 +7,7 @@
 import type { Dial, DialOptions } from "../address.ts";
 import type { Clock } from "../clock.ts";
 import { decodeServerMessage, encodeRequest } from "../protocol/codec.ts";
-import type { PingAnswer } from "../protocol/messages.ts";
+import type { AnswerByOperation, PingAnswer } from "../protocol/messages.ts";
 import type { LeaseId, Transport } from "../transport/transport.ts";
 import type { ConnectionId, Order, PlainError, Port, Report } from "./messages.ts";
 
@@ -243,8 +243,10 @@ export class Renewals {
     if (renewal === undefined || !message.ok) return true;
     const { lease, sentMs } = sent!;
     if (typeof lease !== "number" && this.unheardLosses > 0) return true;
-    const { validFor = 0 } = message as PingAnswer;
-    this.#options.confirm(lease, lease === "validity" ? sentMs + validFor - renewal.lifeMs : sentMs);
+    const { validFor = 0, expiresIn = Infinity } = message as PingAnswer & AnswerByOperation["renew"];
+    // What gives less than a whole lease counts as an earlier renewal.
+    const leftMs = lease === "validity" ? validFor : Math.min(expiresIn, renewal.lifeMs);
+    this.#options.confirm(lease, sentMs + leftMs - renewal.lifeMs);
     return true;
   }
 

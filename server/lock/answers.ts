@@ -263,8 +263,9 @@ export function renewed(
 ): Renewed {
   const expires = wallTime(endsMs, epochMs);
   const answer = { type: "renewed", session, request, lock } as const;
-  // Rounded down, so that a holder never assumes more time than it has.
-  const expiresInMs = Math.max(0, Math.floor(endsMs - now));
+  // Rounded down, so that a holder never assumes more time than it has. But a whole ttl stays whole, whatever
+  // the sum has lost in floating point: less says that `maxHold` is near [P-43].
+  const expiresInMs = Math.max(0, Math.floor(endsMs - now + 0.001));
   return expires === undefined ? answer : { ...answer, expires, expiresInMs };
 }
 

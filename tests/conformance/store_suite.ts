@@ -4,6 +4,9 @@
  *
  * @module
  */
+import { deepEqual } from "node:assert/strict";
+import type { SessionId } from "../../server/store/store.ts";
+import { steps } from "../support/stage_steps.ts";
 import { playOnStores } from "../support/store_scenario.ts";
 import type { StoreStage } from "../support/store_stage.ts";
 
@@ -293,4 +296,17 @@ export function storeSuite(what: string, stage: () => StoreStage): void {
       await playOnStores(made, scenario);
     });
   }
+  Deno.test(`${what}: [P-43] a renewal gives a whole ttl from its answer on, while maxHold is far`, async () => {
+    await using made = stage();
+    await playOnStores(made, "a 1 EX x ttl 3000 hold 60000 -> +a1");
+    for (let request = 2; request < 22; request++) {
+      made.home("a").renew({ session: "a" as SessionId, request, lock: 1, ttlMs: undefined }, made.nowMs);
+      await steps(10);
+      made.nowMs += 71.3;
+      await made.settle();
+      deepEqual(made.effects.splice(0).map((effect) => effect.type === "renewed" && effect.expiresInMs), [
+        3_000,
+      ]);
+    }
+  });
 }

@@ -19,6 +19,8 @@ interface Loss {
   readonly family: BeatingFamily;
   /** A client of the daemon that waits for the lock. */
   readonly heir: Client;
+  /** Kills the daemon, and starts another one in its place. */
+  readonly restart: () => Promise<void>;
 }
 
 /**
@@ -53,7 +55,9 @@ function loss(
   Deno.test(name, async () => {
     using directory = temporaryDirectory();
     await using stack = new AsyncDisposableStack();
-    const start = () => startDaemonProcess(`${directory.path}/locks`, ["--heartbeat", heartbeat, ...flags]);
+    const start = (...more: string[]) => {
+      return startDaemonProcess(`${directory.path}/locks`, ["--heartbeat", heartbeat, ...flags, ...more]);
+    };
     const daemon = stack.use(await start());
     const heirs = isElsewhere ? stack.use(await start()) : daemon;
     const relay = stack.use(await Relay.open(daemon.tcpPort));
@@ -72,7 +76,11 @@ function loss(
     const command = stack.use(startCommand(through, words, { environment }));
     await eventually("the family lives", () => family.isBorn);
     const heir = stack.use(await connect(heirs.url, { name: "heir" }));
-    const inheritedMs = await play({ daemon, relay, command, family, heir });
+    const restart = async () => {
+      await daemon[Symbol.asyncDispose]();
+      stack.use(await start("--address", `127.0.0.1:${daemon.tcpPort}`));
+    };
+    const inheritedMs = await play({ daemon, relay, command, family, heir, restart });
     const { lastBeatMs } = family;
     if (inheritedMs !== undefined) {
       ok(
@@ -259,6 +267,34 @@ loss("[I-13] the daemon drains: the family is gone before the heir is there", {
   equal(await codeOf(stage), 76);
   match(stage.command.errors, /leaves service: the lock ends within 4s, and the command with it\n/);
   return inheritedMs;
+});
+
+loss("[I-13] the connection is cut while the daemon drains: the family is gone before the heir is there", {
+  options: ["--grace", "20s", "--kill-after", "1s"],
+  flags: ["--drain-timeout", "6s"],
+  isElsewhere: true,
+}, async (stage) => {
+  await drain(stage.daemon);
+  await eventually("it knows", () => stage.command.errors.includes("leaves service"));
+  stage.relay.cut();
+  const inheritedMs = await inherits(stage);
+  equal(await codeOf(stage), 76);
+  match(stage.command.errors, /came back[^]*its daemon leaves service, ending the command/);
+  return inheritedMs;
+});
+
+loss("[I-18] a command goes on when a daemon that drains is killed, and the next one has its lock", {
+  options: ["--grace", "20s", "--kill-after", "1s"],
+  flags: ["--drain-timeout", "10s"],
+  isStubborn: false,
+}, async (stage) => {
+  await drain(stage.daemon);
+  await eventually("it knows", () => stage.command.errors.includes("leaves service"));
+  const overMs = Date.now() + 10_000;
+  await stage.restart();
+  await eventually("the family outlives the drain", () => stage.family.lastBeatMs > overMs, LOSS_MS);
+  stage.command.kill("SIGTERM");
+  equal(await codeOf(stage), 143);
 });
 
 loss("a command that ends by itself while the daemon drains keeps its lock until then", {

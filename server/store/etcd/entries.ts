@@ -185,6 +185,8 @@ export interface SessionValue {
   /** The name of that daemon, for people. */
   readonly daemon: string;
   readonly client?: ClientProfile | undefined;
+  /** The `--etcd-lease` of the daemon that opened it: its lease lives for this and the grace. */
+  readonly leaseMs: number;
   readonly graceMs: number;
   /** SHA-256 of its secret, in hexadecimal digits; absent without a grace. */
   readonly digest?: string | undefined;
@@ -226,6 +228,8 @@ export interface TimeValue extends Stamp {
 export interface RequestValue extends Moment, Omit<Acquire, "session" | "request" | "mode" | "waitMs"> {
   /** After how long the lock ends by itself, counted from its moment; absent: never. */
   readonly lifeMs?: number | undefined;
+  /** For how long a lock with a `maxHoldMs` had been held when its daemon wrote this. */
+  readonly heldMs?: number | undefined;
   /** How long it waits, counted from its moment. */
   readonly waitMs?: number | undefined;
   /** Its token, if that is not the revision at which its key was created. */
@@ -315,6 +319,7 @@ export const parseSession = parserOf<SessionValue>({
   run: isText,
   daemon: isText,
   client: maybe(isClient),
+  leaseMs: isNumber,
   graceMs: isNumber,
   digest: maybe(isText),
   subject: maybe(isText),
@@ -337,6 +342,7 @@ export const parseRequest = parserOf<RequestValue>({
   everyMs: maybe(isNumber),
   askedWallMs: maybe(isNumber),
   lifeMs: maybe(isNumber),
+  heldMs: maybe(isNumber),
   waitMs: maybe(isNumber),
   token: maybe(isNumber),
   isKept: maybe(isFlag),
@@ -361,7 +367,7 @@ export const parseBlock = parserOf<BlockValue>({ text: isText, valid: isFlag, op
 /** Returns the value of a request. Undefined fields are not written. */
 export function requestValue(
   wanted: Omit<Acquire, "session" | "request" | "mode" | "waitMs">,
-  more: Moment & Pick<RequestValue, "lifeMs" | "waitMs" | "token" | "isKept">,
+  more: Moment & Pick<RequestValue, "lifeMs" | "heldMs" | "waitMs" | "token" | "isKept">,
 ): RequestValue {
   const { paths, take, slots, owner, reason, labels } = wanted;
   const { ttlMs, maxHoldMs, yieldNotice, atLeastMs, everyMs, askedWallMs } = wanted;

@@ -1013,7 +1013,10 @@ export class EtcdStore implements Store {
         throw error;
       });
       if (!isThere) return this.#give(reply, notHeld(command, reply.what));
-      this.#give(reply, renewed(command, lock.endsMs, { now: this.#now, epochMs: this.#epochMs }));
+      // Its time counts from the answer [P-43].
+      const now = this.#now;
+      this.#startLife(lock, now);
+      this.#give(reply, renewed(command, lock.endsMs, { now, epochMs: this.#epochMs }));
     });
   }
 
@@ -1081,6 +1084,7 @@ export class EtcdStore implements Store {
     return requestValue({ ...wanted, ttlMs: ttlMs === Infinity ? undefined : ttlMs }, {
       ...this.#momentAt(grantedMs),
       lifeMs: endsMs === Infinity ? undefined : endsMs - grantedMs,
+      heldMs: wanted.maxHoldMs === undefined ? undefined : Math.floor(this.#now - grantedMs),
       token,
       isKept: isKept || undefined,
     });
@@ -1689,6 +1693,11 @@ export class EtcdStore implements Store {
         const request = this.#localOf(event.request);
         return request && this.#grantIfHeld(request);
       }
+      case "aged":
+        // Its holder counts from when its daemon told it of the grant; others may have heard of that sooner.
+        if (this.#follower.isFollowing) this.#heardMs.set(event.request, this.#now - event.heldMs);
+        else this.#heardMs.delete(event.request);
+        return;
       case "gave-up":
         return this.#gaveUp(event.request, event.session);
       case "ended":
@@ -2134,9 +2143,9 @@ export class EtcdStore implements Store {
     if (dueMs !== Infinity) this.#deadlines.add(request);
   }
 
-  #startLife(lock: LocalRequest): void {
+  #startLife(lock: LocalRequest, now = this.#now): void {
     this.#deadlines.remove(lock);
-    lock.startLife(this.#now);
+    lock.startLife(now);
     if (lock.dueMs !== Infinity) this.#deadlines.add(lock);
   }
 

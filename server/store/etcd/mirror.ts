@@ -33,6 +33,7 @@ import {
   parseSession,
   parseTime,
   requestId,
+  type RequestValue,
   type SessionValue,
   splitId,
   type TimeValue,
@@ -48,6 +49,8 @@ export type ClusterEvent =
     readonly request: LockRequest;
     readonly conversion: Conversion | undefined;
   }
+  /** The daemon of a lock has written for how long it counts it as held. */
+  | { readonly what: "aged"; readonly request: LockRequest; readonly heldMs: number }
   /** A wait ended without a grant; `session`: together with its session. */
   | { readonly what: "gave-up"; readonly request: LockRequest; readonly session: boolean }
   | {
@@ -358,8 +361,9 @@ export class Mirror {
       const { conversion } = request;
       if (isHoldGone && conversion) this.#dropConversion(conversion);
       if (isHoldGone && at && "mode" in at) request.place.resource.change(request.place, at.mode);
-      this.#refresh(request, holds);
+      const heldMs = this.#refresh(request, holds)?.heldMs;
       if (isHoldGone) events.push({ what: "converted", request, conversion });
+      else if (heldMs !== undefined) events.push({ what: "aged", request, heldMs });
     }
   }
 
@@ -414,17 +418,20 @@ export class Mirror {
     }
   }
 
-  /** Copies the current values of a lock's keys. */
-  #refresh(request: LockRequest, entries: readonly Known[]): void {
+  /** Copies the current values of a lock's keys. Returns that of its first name. */
+  #refresh(request: LockRequest, entries: readonly Known[]): RequestValue | undefined {
+    let first: RequestValue | undefined;
     for (const { entry, at } of entries) {
       const place = request.places.find(({ resource: { name } }) => "name" in at && at.name === name);
       if (!place) continue;
       const value = parseRequest(entry.value);
       place.token = value?.token ?? entry.created;
       if (!value) continue;
+      first = value;
       request.sinceMs = this.#monotonic(value);
       request.endsMs = request.sinceMs + (value.lifeMs ?? Infinity);
     }
+    return first;
   }
 
   #dequeue(request: LockRequest): void {

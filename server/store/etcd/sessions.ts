@@ -103,7 +103,7 @@ export class EtcdSession {
   constructor(
     readonly id: SessionId,
     readonly client: ClientProfile | undefined,
-    readonly terms: SessionTerms & { readonly sinceMs: number },
+    readonly terms: SessionTerms & Pick<SessionValue, "sinceMs" | "leaseMs">,
   ) {}
 
   /** What its use of shared resources counts for. */
@@ -114,6 +114,11 @@ export class EtcdSession {
   /** For whom calls are made. */
   get caller(): CallPriority {
     return { session: this.id, account: this.account };
+  }
+
+  /** Returns until when its lease is reliable, if that was alive at `sentMs`. */
+  reliedUntil(sentMs: number): number {
+    return sentMs + this.terms.leaseMs * (1 - MARGIN);
   }
 
   /**
@@ -200,7 +205,7 @@ export class EtcdSessions {
       calls,
       clock,
       wake,
-      ...times,
+      callMs: times.callMs,
       renewed: (lease, sentMs) => this.#renewed(lease, sentMs),
     });
   }
@@ -212,7 +217,8 @@ export class EtcdSessions {
 
   /** Registers a session. It gets a lease at its first command, or at once if it has a grace. */
   open(id: SessionId, client: ClientProfile | undefined, terms: SessionTerms): void {
-    const session = new EtcdSession(id, client, { ...terms, sinceMs: this.#options.clock.wallMs() });
+    const { clock, times: { leaseMs } } = this.#options;
+    const session = new EtcdSession(id, client, { ...terms, sinceMs: clock.wallMs(), leaseMs });
     this.all.set(id, session);
     if (terms.graceMs > 0) this.begin(session);
   }
@@ -225,16 +231,17 @@ export class EtcdSessions {
   }
 
   async #begin(session: EtcdSession): Promise<void> {
-    const { calls, clock, times, log } = this.#options;
+    const { calls, clock, log } = this.#options;
+    const { leaseMs, graceMs } = session.terms;
     const key = this.#layout.session(session.id);
     session.lease = Math.floor(Math.random() * (LEASE_ID_MAX - 1)) + 1;
     const firstMs = clock.now();
-    session.validUntilMs = this.#reliedUntil(firstMs);
+    session.validUntilMs = session.reliedUntil(firstMs);
     for (let attempt = 0;; attempt++) {
       if (session.stage !== "opening" || this.#work.isClosed) return;
       try {
         const sentMs = clock.now();
-        const ttlS = Math.ceil((times.leaseMs + session.terms.graceMs) / 1_000);
+        const ttlS = Math.ceil((leaseMs + graceMs) / 1_000);
         const was = await calls.grantLease(session.lease, ttlS, session.caller);
         this.answeredMs = clock.now();
         const outcome = await this.transact({
@@ -248,7 +255,7 @@ export class EtcdSessions {
         // A lease that an unanswered attempt created has been running since then.
         const aliveMs = was === "made" ? sentMs : firstMs;
         this.#byLease.set(session.lease, session);
-        this.#leases.add(session.lease, aliveMs);
+        this.#leases.add(session.lease, aliveMs, leaseMs);
         return this.#renewed(session.lease, aliveMs);
       } catch (error) {
         if (!(error instanceof EtcdFault)) throw error;
@@ -280,11 +287,11 @@ export class EtcdSessions {
   }
 
   async #end(session: EtcdSession, keys: readonly string[]): Promise<Fault | undefined> {
-    const { calls, clock, times, run } = this.#options;
+    const { calls, clock, run } = this.#options;
     const key = this.#layout.session(session.id);
     // If a lease is being created, it will exist in a moment.
     await session.opened;
-    const endsMs = clock.now() + times.leaseMs + session.terms.graceMs;
+    const endsMs = clock.now() + session.terms.leaseMs + session.terms.graceMs;
     for (let attempt = 0; clock.now() < endsMs && !this.#work.isClosed; attempt++) {
       try {
         const outcome = await calls.transact({
@@ -533,15 +540,15 @@ export class EtcdSessions {
    * end. Resolves to ACTIVE, to OVER when it had ended, or to OPENING when etcd was silent.
    */
   async admit(session: EtcdSession): Promise<SessionStage> {
-    const { clock, times } = this.#options;
-    const now = clock.now();
+    const now = this.#options.clock.now();
+    const { leaseMs } = session.terms;
     this.all.set(session.id, session);
     this.#byLease.set(session.lease, session);
     session.stage = "opening";
     const { promise, resolve } = Promise.withResolvers<void>();
     session.opened = promise;
     session.proven = resolve;
-    this.#leases.add(session.lease, now - times.leaseMs);
+    this.#leases.add(session.lease, now - leaseMs, leaseMs);
     this.#leases.tick(now);
     await Promise.race([promise, this.#work.pause(ANSWER_MS)]);
     const { stage } = session;
@@ -553,11 +560,11 @@ export class EtcdSessions {
    * Returns for how long no other session can get its present or future locks before it is told of their
    * loss: in ms.
    */
-  validForMs({ stage, validUntilMs, terms: { graceMs } }: EtcdSession, now: number): number {
-    const untilMs = stage === "local" ? this.#reliedUntil(now) : validUntilMs;
+  validForMs(session: EtcdSession, now: number): number {
+    const untilMs = session.stage === "local" ? session.reliedUntil(now) : session.validUntilMs;
     // A lease exceeds the time for which its daemon relies on it by the grace: within that, the session
     // continues elsewhere.
-    return untilMs + graceMs - now;
+    return untilMs + session.terms.graceMs - now;
   }
 
   /**
@@ -583,7 +590,7 @@ export class EtcdSessions {
    * serves again after an outage, but has not renewed it yet.
    */
   #isLate(session: EtcdSession, now: number): boolean {
-    return this.validForMs(session, now) < this.#options.times.leaseMs / TRIES;
+    return this.validForMs(session, now) < session.terms.leaseMs / TRIES;
   }
 
   tick(now: number): void {
@@ -594,7 +601,7 @@ export class EtcdSessions {
       this.check(session, now);
       const { stage, validUntilMs } = session;
       if (stage !== "active" && stage !== "suspended") continue;
-      const dueMs = validUntilMs + (stage === "suspended" ? this.#options.times.leaseMs : 0);
+      const dueMs = validUntilMs + (stage === "suspended" ? session.terms.leaseMs : 0);
       if (now < dueMs) this.#checkDueMs = Math.min(this.#checkDueMs, dueMs);
       else if (session.requests.values().some(({ state }) => state === "waiting")) this.giveUp(session, now);
     }
@@ -620,7 +627,7 @@ export class EtcdSessions {
     if (!session) return;
     const now = this.#options.clock.now();
     const wasLate = this.#isLate(session, now);
-    session.validUntilMs = Math.max(session.validUntilMs, this.#reliedUntil(sentMs));
+    session.validUntilMs = Math.max(session.validUntilMs, session.reliedUntil(sentMs));
     this.#checkDueMs = Math.min(this.#checkDueMs, session.validUntilMs);
     if (session.stage === "suspended" && now < session.validUntilMs) {
       session.stage = "active";
@@ -634,17 +641,12 @@ export class EtcdSessions {
     this.#options.wake();
   }
 
-  /** Returns until when a lease is reliable that was alive at `sentMs`. */
-  #reliedUntil(sentMs: number): number {
-    return sentMs + this.#options.times.leaseMs * (1 - MARGIN);
-  }
-
   /** Returns the value of a session's key. */
   #textOf(
-    { client, attempt, isResumable, terms: { graceMs, digest, subject, sinceMs } }: EtcdSession,
+    { client, attempt, isResumable, terms: { leaseMs, graceMs, digest, subject, sinceMs } }: EtcdSession,
   ): string {
     const { run, daemon } = this.#options;
-    const terms = { graceMs, digest: isResumable ? digest : undefined, subject, sinceMs };
+    const terms = { leaseMs, graceMs, digest: isResumable ? digest : undefined, subject, sinceMs };
     const value: SessionValue = { run, daemon, client, attempt: attempt || undefined, ...terms };
     return JSON.stringify(value);
   }
@@ -659,6 +661,7 @@ const ANSWERED_MAX = 1_000;
 
 interface Renewal extends Timed {
   readonly lease: number;
+  readonly intervalMs: number;
   /** Whether a renewal was requested and not answered. */
   isAsked: boolean;
 }
@@ -667,8 +670,6 @@ interface Renewal extends Timed {
 export interface LeaseRenewalOptions {
   readonly calls: Pick<EtcdCalls, "keepAlive">;
   readonly clock: Clock;
-  /** Each lease is renewed within this time, in milliseconds. */
-  readonly leaseMs: number;
   readonly callMs: number;
   /** Called when the lease was alive at `sentMs` or later: monotonic milliseconds. */
   readonly renewed: (lease: number, sentMs: number) => void;
@@ -682,7 +683,6 @@ export interface LeaseRenewalOptions {
  */
 export class LeaseRenewal {
   readonly #options: LeaseRenewalOptions;
-  readonly #intervalMs: number;
   readonly #renewals = new Map<number, Renewal>();
   readonly #due: Heap<Renewal>;
   #stream: KeepAlives | undefined;
@@ -696,7 +696,6 @@ export class LeaseRenewal {
   constructor(options: LeaseRenewalOptions) {
     this.#options = options;
     this.#due = new Heap(options.wake);
-    this.#intervalMs = options.leaseMs / TRIES;
   }
 
   /** When {@link tick} has something to do. */
@@ -704,9 +703,10 @@ export class LeaseRenewal {
     return Math.min(this.#due.nextMs(), this.#hangsMs);
   }
 
-  /** Renews a lease from now on; it was alive at `sinceMs`. */
-  add(lease: number, sinceMs: number): void {
-    const renewal = { lease, isAsked: false, dueMs: sinceMs + this.#intervalMs, heapIndex: -1 };
+  /** Renews a lease from now on, within each `leaseMs`; it was alive at `sinceMs`. */
+  add(lease: number, sinceMs: number, leaseMs: number): void {
+    const intervalMs = leaseMs / TRIES;
+    const renewal = { lease, intervalMs, isAsked: false, dueMs: sinceMs + intervalMs, heapIndex: -1 };
     this.#renewals.set(lease, renewal);
     this.#due.add(renewal);
   }
@@ -732,7 +732,7 @@ export class LeaseRenewal {
       this.#stream ??= this.#open();
       renewal.isAsked = true;
       this.#questions.push({ lease: renewal.lease, sentMs: now });
-      this.#schedule(renewal, now + this.#intervalMs);
+      this.#schedule(renewal, now + renewal.intervalMs);
       this.#stream.ask(renewal.lease);
     }
   }

@@ -116,7 +116,8 @@ Deno.test("Lock.renew with a shorter life counts before it is answered", async (
   equal(lock.remaining(), 950);
   server.refuse(server.take("renew").id, "STORE_UNAVAILABLE");
   await rejects(renewing, { code: "STORE_UNAVAILABLE" });
-  equal(lock.remaining(), 27_500);
+  // It may have been carried out all the same.
+  equal(lock.remaining(), 950);
   const bad = lock.renew(-5);
   ok(lock.held);
   await rejects(bad, { code: "BAD_REQUEST" });
@@ -125,6 +126,19 @@ Deno.test("Lock.renew with a shorter life counts before it is answered", async (
   await again;
   await clock.advance(950);
   ok(lock.signal.aborted);
+});
+
+Deno.test("[P-43] [I-12] Lock is renewed by the shorter life when the store did not answer a change", async () => {
+  for (const [ttl, asked] of [[30_000, 3_000], [undefined, 3_000], [3_000, 30_000]] as const) {
+    const { server, clock, lock } = await openLock("a", ttl === undefined ? {} : { ttl });
+    const renewing = lock.renew(asked);
+    server.refuse(server.take("renew").id, "STORE_UNAVAILABLE");
+    await rejects(renewing, { code: "STORE_UNAVAILABLE" });
+    await clock.advance(1_000);
+    server.say({ id: server.take("renew").id, ok: true, lock: lock.id });
+    await settle();
+    equal(lock.remaining(), 2_850);
+  }
 });
 
 Deno.test("[P-35] Lock with a maxHold is lost a margin before it, renewed or not", async () => {

@@ -324,6 +324,14 @@ Deno.test("Renewals renews whenever a quarter of a life has gone by, and confirm
   deepEqual(confirmed, [[7, 1_000], ["session", 1_800]]);
 });
 
+Deno.test("[P-35] [I-12] Renewals confirms a lock for no longer than its maxHold lasts", async () => {
+  const { clock, sent, confirmed, renewals } = setUp();
+  renewals.keep(7, 4_000);
+  await clock.advance(1_000);
+  renewals.take(`{"id":${sent[0]!.id},"ok":true,"lock":7,"expires":1,"expiresIn":3500}`);
+  deepEqual(confirmed, [[7, 500]]);
+});
+
 Deno.test("Renewals confirms nothing that was refused, is answered twice, or is not kept any more", async () => {
   const { clock, sent, confirmed, renewals } = setUp();
   renewals.keep(7, 4_000);

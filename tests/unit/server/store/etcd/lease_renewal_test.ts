@@ -24,7 +24,6 @@ class Bench {
     this.renewal = new LeaseRenewal({
       calls,
       clock: { now: () => this.nowMs, wallMs: () => 0 },
-      leaseMs: 9_000,
       callMs: 1_000,
       renewed: (lease, sentMs) => this.said.push(`${lease} since ${sentMs}`),
       wake: () => {},
@@ -45,8 +44,8 @@ class Bench {
 
 Deno.test("LeaseRenewal asks three times within a lease, over one stream, and counts from when it asked", () => {
   const bench = new Bench();
-  bench.renewal.add(1, 0);
-  bench.renewal.add(2, 1_000);
+  bench.renewal.add(1, 0, 9_000);
+  bench.renewal.add(2, 1_000, 9_000);
   deepEqual(bench.at(2_999), []);
   deepEqual(bench.at(3_000), ["1 asks 1"]);
   bench.nowMs = 3_900;
@@ -60,7 +59,7 @@ Deno.test("LeaseRenewal asks three times within a lease, over one stream, and co
 
 Deno.test("LeaseRenewal asks again after a member did not know the lease: a new leader may not know it yet", () => {
   const bench = new Bench();
-  bench.renewal.add(1, 0);
+  bench.renewal.add(1, 0, 9_000);
   deepEqual(bench.at(3_000), ["1 asks 1"]);
   deepEqual(bench.hear(1, 1, 0), []);
   deepEqual(bench.at(3_199), []);
@@ -71,7 +70,7 @@ Deno.test("LeaseRenewal asks again after a member did not know the lease: a new 
 
 Deno.test("LeaseRenewal gives a stream up that does not answer in time, and asks anew; late answers do not count", () => {
   const bench = new Bench();
-  bench.renewal.add(1, 0);
+  bench.renewal.add(1, 0, 9_000);
   deepEqual(bench.at(3_000), ["1 asks 1"]);
   deepEqual(bench.at(3_999), []);
   deepEqual(bench.at(4_000), ["1 given up", "2 asks 1"]);
@@ -82,7 +81,7 @@ Deno.test("LeaseRenewal gives a stream up that does not answer in time, and asks
 
 Deno.test("LeaseRenewal opens a stream again that ended, after a rest", () => {
   const bench = new Bench();
-  bench.renewal.add(1, 0);
+  bench.renewal.add(1, 0, 9_000);
   bench.at(3_000);
   bench.streams[0]?.ended(new EtcdFault("cut", { ambiguous: true, reason: "failed" }));
   deepEqual(bench.at(3_100), []);

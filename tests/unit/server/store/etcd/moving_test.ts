@@ -10,7 +10,7 @@ import type { SessionId } from "../../../../../server/store/store.ts";
 import { eventually } from "../../../../support/eventually.ts";
 import { adopt, breathe, pass, said } from "../../../../support/stage_steps.ts";
 import { playOnStores } from "../../../../support/store_scenario.ts";
-import { CLOCKS_APART_MS, FakeEtcdStage } from "../../../../support/store_stage.ts";
+import { CLOCKS_APART_MS, EtcdStage, FakeEtcdStage } from "../../../../support/store_stage.ts";
 
 const LEASE_MS = 10_000;
 
@@ -244,6 +244,41 @@ Deno.test("[P-23] [P-35] [P-38] EtcdStore ends holds and waits in their time at 
       at 50100       -> !a1 max-hold`,
     );
   }
+});
+
+Deno.test("[P-35] [I-12] EtcdStore ends a hold when its holder was told, though others heard of the grant sooner", async () => {
+  await using stage = new FakeEtcdStage();
+  const [one, two] = openAtFirst(stage);
+  await playOnStores(stage, "b 1 EX -> +b1\na 1 EX x hold 30000 ->");
+  // The daemon of the waiter hears of the grant 4 s late.
+  stage.etcd.deaf = 0;
+  stage.home("b").release({ session: "b" as SessionId, request: 2, lock: 1 }, stage.nowMs);
+  await breathe();
+  stage.nowMs = 4_000;
+  stage.etcd.deaf = undefined;
+  stage.etcd.cut();
+  await eventually("the grant", () => said(stage).includes("granted a1"));
+  one.renew({ session: "a" as SessionId, request: 2, lock: 1, ttlMs: undefined });
+  await stage.settle();
+  deepEqual(stage.effects.map((effect) => effect.type === "renewed" && effect.expiresInMs), [30_000]);
+  said(stage);
+  one.leaveSession("a" as SessionId);
+  ok(await adopt(two, "d1"));
+  await stage.settle();
+  stage.move("a", two);
+  await playOnStores(stage, "at 24000 -> ?a1 10000\nat 33900 ->\nat 34100 -> !a1 max-hold");
+});
+
+Deno.test("[P-18] [I-12] EtcdStore renews a session, and vouches for it, by the lease of the daemon that opened it", async () => {
+  await using stage = new FakeEtcdStage({ leaseMs: LEASE_MS });
+  await using longer = new EtcdStage({ daemons: 2, leaseMs: 6 * LEASE_MS, calls: () => stage.etcd.calls() });
+  const [[one], two] = [openAtFirst(stage), longer.stores[1] as EtcdStore];
+  await playOnStores(stage, "a 1 EX -> +a1");
+  one.leaveSession("a" as SessionId);
+  ok(await adopt(two, "d1"));
+  equal(two.validForMs("a" as SessionId, 0), 14_500);
+  await longer.at(LEASE_MS / 2);
+  await eventually("a renewal", () => two.validForMs("a" as SessionId, longer.nowMs) === 14_500);
 });
 
 Deno.test("EtcdStore lets a daemon that is paused while its session moves change nothing any more", async () => {
