@@ -76,6 +76,8 @@ export interface Conversation {
   readonly backlog?: Promise<void> | undefined;
   /** Whether frames are kept until its session is resumed. */
   readonly isResuming?: boolean;
+  /** Called when the connection was accepted, before any frame. */
+  begin?(): void;
   /** Handles a frame of the peer. */
   receive(frame: string): void;
   /**

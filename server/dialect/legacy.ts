@@ -148,27 +148,36 @@ export class LegacyConversation implements Conversation, SessionListener {
     return this.#session?.backlog;
   }
 
+  /** A client that is known counts from the start, and ends with its access key, though it may never ask. */
+  begin(): void {
+    if (this.#access) this.#open(this.#access, NO_REQUEST);
+  }
+
   receive(frame: string): void {
     const { request, fault } = readLegacyRequest(frame);
-    const { transport, peer } = this.#wire;
-    const access = this.#access ?? this.#sessions.gate.identify(undefined, peer);
+    const access = this.#access ?? this.#sessions.gate.identify(undefined, this.#wire.peer);
     if (!isAccess(access)) {
       return this.#wire.closeLater(JSON.stringify({ ...request, ...broken(access) }), CLOSE.policy);
     }
-    const excess = this.#session ? undefined : this.#wire.countFor?.(access.account);
-    if (excess) {
-      this.#say(request, broken(excess));
-      return this.#wire.close(CLOSE.policy);
-    }
+    const session = this.#session ?? this.#open(access, request);
+    if (!session) return;
+    if (fault === undefined) this.#carryOut(session, request);
+    else this.#say(request, outcome(RESULT.badRequest, fault, false));
+  }
+
+  /** Opens its session; or refuses `request`, and closes the connection. */
+  #open(access: Access, request: LegacyRequest): Session | undefined {
+    const wire = this.#wire;
+    const excess = wire.countFor?.(access.account);
     this.#access = access;
-    if (fault !== undefined) return this.#say(request, outcome(RESULT.badRequest, fault, false));
-    this.#session ??= this.#sessions.open(this, profileAt(this.#wire, CLIENT), { access, transport });
-    if (this.#session) return this.#carryOut(this.#session, request);
-    this.#say(
-      request,
-      broken({ code: "DRAINING", message: "Cannot open a session: the daemon leaves service" }),
-    );
-    this.#wire.close(CLOSE.goingAway);
+    this.#session = excess
+      ? undefined
+      : this.#sessions.open(this, profileAt(wire, CLIENT), { access, transport: wire.transport });
+    if (this.#session) return this.#session;
+    const message = "Cannot open a session: the daemon leaves service";
+    this.#say(request, broken(excess ?? { code: "DRAINING", message }));
+    wire.close(excess ? CLOSE.policy : CLOSE.goingAway);
+    return undefined;
   }
 
   fail(fault: Fault, close: CloseCode): void {

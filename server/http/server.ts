@@ -401,7 +401,7 @@ export class HttpServer {
       : error.code === "HPE_HEADER_OVERFLOW"
       ? "Cannot read the request: its address and headers are too long"
       : /^[A-Z]+ \S* HTTP\/1/.test(new TextDecoder().decode(first.subarray(0, 4_096)))
-      ? "Cannot read the request: its method is unknown, or a header is not valid"
+      ? "Cannot read the request: its method is unknown, its address is not percent-encoded, or a header is not valid"
       : `Cannot read the request: this port speaks HTTP${where}`;
     socket.end(wrongPortAnswer(first, message));
   }

@@ -6,13 +6,18 @@
  *
  * @module
  */
-import type { Mode } from "../../client/protocol/modes.ts";
+import { type Mode, MODES } from "../../client/protocol/modes.ts";
 import { assert } from "../base/assert.ts";
 import type { Conversion, Place } from "./request.ts";
 import { allConflict, CONFLICTS, MODE_BIT } from "./mode.ts";
 import { PlaceList, WaitQueue } from "./queue.ts";
 
 const NO_CONVERSIONS: ReadonlySet<Conversion> = new Set();
+/** So many holders or conversions are searched one by one; more of them by their modes. */
+const FEW = 64;
+
+/** Holders or conversions by their modes, each in the order in which they got it. */
+type ByMode<T> = Record<Mode, Set<T>>;
 
 /** One lock name. */
 export class Resource {
@@ -31,9 +36,11 @@ export class Resource {
   yieldNotices = 0;
   /** The waiters; created for the first one, since most names never have any. */
   queue: WaitQueue | undefined = undefined;
-  readonly #counts = noCounts();
-  /** The conversions, and their number for each new mode; created for the first one, like the queue. */
-  #converting: { readonly all: Set<Conversion>; readonly counts: Record<Mode, number> } | undefined;
+  readonly #counts: Record<Mode, number> = { NL: 0, CR: 0, CW: 0, PR: 0, PW: 0, EX: 0 };
+  /** Created when many holders are searched for the first time. */
+  #heldByMode: ByMode<Place> | undefined;
+  /** The conversions, also by their new modes; created for the first one, like the queue. */
+  #converting: { readonly all: Set<Conversion>; readonly byMode: ByMode<Conversion> } | undefined;
   #newestToken = 0;
 
   constructor(
@@ -112,25 +119,53 @@ export class Resource {
     return this.#counts[mode];
   }
 
+  /**
+   * Yields the held places whose modes are in a set. Those in other modes cost no time: the waits that one
+   * client lets end at once would otherwise delay all later deadlines.
+   */
+  *holdersIn(modes: number): Generator<Place> {
+    if (this.held.size <= FEW || (this.heldModes & ~modes) === 0) {
+      for (const place of this.held) if (MODE_BIT[place.mode] & modes) yield place;
+      return;
+    }
+    if (!this.#heldByMode) {
+      this.#heldByMode = noSets();
+      for (const place of this.held) this.#heldByMode[place.mode].add(place);
+    }
+    for (const places of setsIn(this.#heldByMode, modes)) yield* places;
+  }
+
+  /** Yields the conversions to a set of modes that arrived before `arrival`, as {@link holdersIn} does. */
+  *conversionsIn(modes: number, arrival = Infinity): Generator<Conversion> {
+    if (!this.#converting) return;
+    const { all, byMode } = this.#converting;
+    for (const conversions of all.size <= FEW ? [all] : setsIn(byMode, modes)) {
+      for (const conversion of conversions) {
+        if (conversion.arrival >= arrival) break;
+        if (MODE_BIT[conversion.mode] & modes) yield conversion;
+      }
+    }
+  }
+
   /** Reserves the mode of a place. */
   hold(place: Place): void {
     this.held.push(place);
     if (place.request.wanted.yieldNotice) this.yieldNotices++;
-    this.#count(place.mode);
+    this.#count(place);
   }
 
   /** Removes the reservation of a place. */
   drop(place: Place): void {
     this.held.remove(place);
     if (place.request.wanted.yieldNotice) this.yieldNotices--;
-    this.#discount(place.mode);
+    this.#discount(place);
   }
 
   /** Changes the mode of a held place. */
   change(place: Place, mode: Mode): void {
-    this.#discount(place.mode);
+    this.#discount(place);
     place.mode = mode;
-    this.#count(mode);
+    this.#count(place);
   }
 
   /**
@@ -150,9 +185,9 @@ export class Resource {
 
   /** Adds a conversion that has to wait. */
   addConversion(conversion: Conversion): void {
-    const { all, counts } = this.#converting ??= { all: new Set(), counts: noCounts() };
+    const { all, byMode } = this.#converting ??= { all: new Set(), byMode: noSets() };
     this.conversions = all.add(conversion);
-    counts[conversion.mode]++;
+    byMode[conversion.mode].add(conversion);
     this.convertingModes |= MODE_BIT[conversion.mode];
   }
 
@@ -160,7 +195,9 @@ export class Resource {
   removeConversion(conversion: Conversion): void {
     const converting = this.#converting;
     assert(converting && converting.all.delete(conversion), "a conversion is removed once");
-    if (--converting.counts[conversion.mode] === 0) this.convertingModes &= ~MODE_BIT[conversion.mode];
+    const sameMode = converting.byMode[conversion.mode];
+    sameMode.delete(conversion);
+    if (sameMode.size === 0) this.convertingModes &= ~MODE_BIT[conversion.mode];
   }
 
   /** Returns the places that reserve their mode without a grant: those of ADMITTING requests, and orphans. */
@@ -181,16 +218,22 @@ export class Resource {
     else yield* [...admitting, ...waiting].sort((a, b) => a.request.arrival - b.request.arrival);
   }
 
-  #count(mode: Mode): void {
-    this.#counts[mode]++;
-    this.heldModes |= MODE_BIT[mode];
+  #count(place: Place): void {
+    this.#heldByMode?.[place.mode].add(place);
+    this.#counts[place.mode]++;
+    this.heldModes |= MODE_BIT[place.mode];
   }
 
-  #discount(mode: Mode): void {
-    if (--this.#counts[mode] === 0) this.heldModes &= ~MODE_BIT[mode];
+  #discount(place: Place): void {
+    this.#heldByMode?.[place.mode].delete(place);
+    if (--this.#counts[place.mode] === 0) this.heldModes &= ~MODE_BIT[place.mode];
   }
 }
 
-function noCounts(): Record<Mode, number> {
-  return { NL: 0, CR: 0, CW: 0, PR: 0, PW: 0, EX: 0 };
+function noSets<T>(): ByMode<T> {
+  return { NL: new Set(), CR: new Set(), CW: new Set(), PR: new Set(), PW: new Set(), EX: new Set() };
+}
+
+function setsIn<T>(byMode: ByMode<T>, modes: number): Set<T>[] {
+  return MODES.filter((mode) => MODE_BIT[mode] & modes).map((mode) => byMode[mode]);
 }

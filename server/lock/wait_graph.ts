@@ -138,9 +138,7 @@ export function* blockersOf(waiter: Waiter): Generator<Place> {
 /** Yields the places that block one name of a request. */
 export function* blockersAt({ resource, mode, request }: Place): Generator<Place> {
   yield* conflictingHolders(resource, mode, request);
-  for (const { mode: wanted, place } of resource.conversions) {
-    if (conflict(mode, wanted)) yield place;
-  }
+  for (const { place } of resource.conversionsIn(CONFLICTS[mode])) yield place;
   if (!resource.queue || !anyConflict(MODE_BIT[mode], resource.queue.modes)) return;
   for (const waiter of resource.queue.inOrder(CONFLICTS[mode])) {
     if (waiter.request.arrival >= request.arrival) return;
@@ -150,10 +148,7 @@ export function* blockersAt({ resource, mode, request }: Place): Generator<Place
 
 function* blockersOfConversion({ place, mode, arrival }: Conversion): Generator<Place> {
   yield* conflictingHolders(place.resource, mode, place.request);
-  for (const earlier of place.resource.conversions) {
-    if (earlier.arrival >= arrival) return;
-    if (conflict(mode, earlier.mode)) yield earlier.place;
-  }
+  for (const earlier of place.resource.conversionsIn(CONFLICTS[mode], arrival)) yield earlier.place;
 }
 
 /**
@@ -161,14 +156,14 @@ function* blockersOfConversion({ place, mode, arrival }: Conversion): Generator<
  * answered. Orphans are left out.
  */
 function* conflictingHolders(
-  { held, heldModes }: Resource,
+  resource: Resource,
   mode: Mode,
   but?: LockRequest,
 ): Generator<Place> {
-  if ((CONFLICTS[mode] & heldModes) === 0) return;
+  if ((CONFLICTS[mode] & resource.heldModes) === 0) return;
   const admitting: Place[] = [];
-  for (const place of held) {
-    if (place.orphan || place.request === but || !conflict(mode, place.mode)) continue;
+  for (const place of resource.holdersIn(CONFLICTS[mode])) {
+    if (place.orphan || place.request === but) continue;
     if (place.request.state === "held") yield place;
     else admitting.push(place);
   }
@@ -212,7 +207,7 @@ class BlockerWalk {
     if (isFirst) {
       this.count += resource.held.size;
       yield* conflictingHolders(resource, mode);
-      for (const { mode: wanted, place } of resource.conversions) if (conflict(mode, wanted)) yield place;
+      for (const { place } of resource.conversionsIn(CONFLICTS[mode])) yield place;
     }
     yield* this.#before(walk, mode, request.arrival);
   }

@@ -85,9 +85,9 @@ const STRANGER_REQUEST_BYTES = 1_024;
 export const STRANGER_PIECE_BYTES = 4_096;
 
 /**
- * Number of connections that are accepted above `connectionsMax`, so that health checks work, locks can be
- * renewed and released, and others are told why they are refused, when the daemon is full. They are part of
- * `RESERVED_DESCRIPTORS`.
+ * Number of connections that are accepted above `connectionsMax` and `connectionsPerAddressMax`, so that
+ * health checks work, locks can be renewed and released, and others are told why they are refused, when the
+ * daemon or an address is full. They are part of `RESERVED_DESCRIPTORS`.
  */
 const RESERVE = 16;
 
@@ -120,8 +120,8 @@ export class Connections {
   /** Connections with a deadline for the next frame. */
   readonly #awaited: Deadlines<Connection>;
   readonly #heartbeats: Heartbeats;
-  /** The number of connections of each address. */
-  readonly #countOf = new Map<string, number>();
+  /** The number of connections of each address, and the silent ones among them. */
+  readonly #addresses = new Map<string, { count: number; readonly silent: Set<HttpConnection> }>();
   /** The number of connections of each subject, and the subject of each of them. */
   readonly #shares: Shares;
   readonly #subjectOf = new Map<HttpConnection, string>();
@@ -164,12 +164,10 @@ export class Connections {
    * first to make room.
    */
   refusalFor(peer: string): Connections["refusal"] {
-    const { connectionsMax, connectionsPerAddressMax } = this.limits;
-    const { refusal } = this;
-    this.#makeRoom(peer, refusal ? connectionsMax + RESERVE : connectionsMax);
-    if (refusal) return refusal;
-    if ((this.#countOf.get(peer) ?? 0) < connectionsPerAddressMax) return undefined;
-    const open = `${connectionsPerAddressMax} from its address are open`;
+    const [{ refusal }, isFull] = [this, this.#isFull(peer)];
+    this.#makeRoom(peer, refusal || isFull ? RESERVE : 0);
+    if (refusal || !isFull) return refusal;
+    const open = `${this.limits.connectionsPerAddressMax} from its address are open`;
     const message = `Cannot take the connection: ${open}, which is connectionsPerAddressMax`;
     return { code: "LIMIT", message };
   }
@@ -179,8 +177,7 @@ export class Connections {
    * told why, and it is open until {@link gone}.
    */
   enter(connection: Connection, refusal?: Connections["refusal"]): void {
-    this.#silent.add(connection);
-    this.#count(connection.peer, 1);
+    this.#count(connection, 1);
     if (refusal) {
       this.counts.refused++;
       this.#leaving.add(connection);
@@ -190,14 +187,14 @@ export class Connections {
     this.#open.add(connection);
     connection.dueMs = this.#options.clock.now() + this.limits.helloTimeoutMs;
     this.#awaited.add(connection);
+    connection.conversation.begin?.();
   }
 
   /** Adds an HTTP connection, in any case: its purpose is known only from a request. */
   enterHttp(connection: HttpConnection): void {
-    this.#makeRoom(connection.peer, this.limits.connectionsMax + RESERVE);
+    this.#makeRoom(connection.peer, RESERVE);
     this.#http.add(connection);
-    this.#silent.add(connection);
-    this.#count(connection.peer, 1);
+    this.#count(connection, 1);
   }
 
   /**
@@ -225,29 +222,27 @@ export class Connections {
   setBusy(connection: HttpConnection, account: string): void {
     if (!this.#http.has(connection) || this.#shares.refusal(account)) return;
     this.countFor(connection, account);
-    this.#silent.delete(connection);
+    this.#setSilent(connection, false);
   }
 
   /** Records that the request is answered. */
   setIdle(connection: HttpConnection): void {
     this.#uncount(connection);
     // One that was silent before keeps its place in line: strangers who ask for pages get no younger.
-    if (this.#http.has(connection)) this.#silent.add(connection);
+    if (this.#http.has(connection)) this.#setSilent(connection, true);
   }
 
   /** Removes an HTTP connection that was closed, or became a WebSocket. */
   leaveHttp(connection: HttpConnection): void {
     this.setUnsent(connection, 0);
     this.#uncount(connection);
-    this.#silent.delete(connection);
-    if (this.#http.delete(connection)) this.#count(connection.peer, -1);
+    if (this.#http.delete(connection)) this.#count(connection, -1);
   }
 
   /** Returns why a request that is not vital is refused, or undefined. */
   refusalForRequest({ peer }: HttpConnection): Connections["refusal"] {
-    const { connectionsMax, connectionsPerAddressMax } = this.limits;
-    const isFull = this.size - this.#silent.size >= connectionsMax;
-    if (!isFull && (this.#countOf.get(peer) ?? 0) <= connectionsPerAddressMax) return undefined;
+    const isFull = this.size - this.#silent.size >= this.limits.connectionsMax;
+    if (!isFull && !this.#isFull(peer)) return undefined;
     const limit = isFull ? "connectionsMax" : "connectionsPerAddressMax";
     return {
       code: "LIMIT",
@@ -278,7 +273,7 @@ export class Connections {
 
   /** Handles a frame of the peer, after its conversation did. */
   heard(connection: Connection): void {
-    if (connection.conversation.introduced) this.#silent.delete(connection);
+    if (connection.conversation.introduced) this.#setSilent(connection, false);
     this.#heartbeats.heard(connection.pulse, this.#options.clock.now());
   }
 
@@ -301,7 +296,7 @@ export class Connections {
     if (!this.#open.delete(connection)) return;
     this.#uncount(connection);
     this.#leaving.add(connection);
-    this.#silent.add(connection);
+    this.#setSilent(connection, true);
     this.#awaited.remove(connection);
     this.#heartbeats.remove(connection.pulse);
     connection.conversation.ended();
@@ -311,8 +306,7 @@ export class Connections {
   gone(connection: Connection): void {
     this.leave(connection);
     this.setUnsent(connection, 0);
-    this.#silent.delete(connection);
-    if (this.#leaving.delete(connection)) this.#count(connection.peer, -1);
+    if (this.#leaving.delete(connection)) this.#count(connection, -1);
     if (this.#open.size + this.#leaving.size === 0) this.#closed?.resolve();
   }
 
@@ -430,14 +424,22 @@ export class Connections {
     for (const connection of [...this.#open, ...this.#leaving]) connection.cut();
   }
 
-  /** Closes a silent connection when there are `max` or more, or too many from that address. */
-  #makeRoom(peer: string, max: number): void {
-    const { connectionsPerAddressMax } = this.limits;
+  /** Whether an address has as many connections as it may, without the silent ones. */
+  #isFull(peer: string): boolean {
+    const { count = 0, silent } = this.#addresses.get(peer) ?? {};
+    return count - (silent?.size ?? 0) >= this.limits.connectionsPerAddressMax;
+  }
+
+  /** Closes a silent connection when the limit for all, or for that address, and `reserve` more are open. */
+  #makeRoom(peer: string, reserve: number): void {
+    const { connectionsMax, connectionsPerAddressMax } = this.limits;
+    const address = this.#addresses.get(peer);
     let silent: HttpConnection | undefined;
-    if (this.size >= max) silent = this.#leastMissed();
-    else if ((this.#countOf.get(peer) ?? 0) >= connectionsPerAddressMax) {
-      silent = this.#silent.values().find((other) => other.peer === peer);
+    if (address && address.count >= connectionsPerAddressMax + reserve) {
+      silent = this.#leaving.values().find((other) => other.peer === peer) ??
+        address.silent.values().next().value;
     }
+    if (this.size >= connectionsMax + reserve) silent ??= this.#leastMissed();
     if (!silent) return;
     this.counts.madeRoom++;
     if (this.#isToTell("connection.cut")) {
@@ -469,10 +471,22 @@ export class Connections {
     return true;
   }
 
-  #count(peer: string, change: 1 | -1): void {
-    const count = (this.#countOf.get(peer) ?? 0) + change;
-    if (count > 0) this.#countOf.set(peer, count);
-    else this.#countOf.delete(peer);
+  /** Counts a new connection for its address, as a silent one; or one that is closed no longer. */
+  #count(connection: HttpConnection, change: 1 | -1): void {
+    const address = this.#addresses.getOrInsertComputed(
+      connection.peer,
+      () => ({ count: 0, silent: new Set() }),
+    );
+    this.#setSilent(connection, change > 0);
+    if ((address.count += change) === 0) this.#addresses.delete(connection.peer);
+  }
+
+  #setSilent(connection: HttpConnection, isSilent: boolean): void {
+    if (this.#silent.has(connection) === isSilent) return;
+    for (const all of [this.#silent, this.#addresses.get(connection.peer)?.silent]) {
+      if (isSilent) all?.add(connection);
+      else all?.delete(connection);
+    }
   }
 
   #uncount(connection: HttpConnection): void {

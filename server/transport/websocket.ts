@@ -84,6 +84,9 @@ class WebSocketConnection extends Connection implements Wire {
   readonly #connections: Connections;
   readonly #takesGob: boolean;
   readonly #frames: WebSocketFrames;
+  /** The next message of the last read, and those after it. */
+  #next: WebSocketMessage | undefined;
+  #messages: Iterator<WebSocketMessage, undefined> | undefined;
   /** Whether the last frame was gob. */
   #speaksGob = false;
   /** The payload of the last ping, until it is answered. */
@@ -194,21 +197,18 @@ class WebSocketConnection extends Connection implements Wire {
   }
 
   async #read(bytes: Uint8Array): Promise<void> {
-    let messages: readonly WebSocketMessage[] = [];
-    let [next, unread, isWelcome] = [0, bytes, true];
+    let [unread, isWelcome] = [bytes, true];
     do {
       const served = this.#connections.serve(this, () => {
         const before = unread.length;
-        if (next === messages.length) {
+        if (!this.#next) {
           // Parsing counts as part of its work: one read may have thousands of frames without a message.
           const end = this.conversation.introduced ? before : STRANGER_PIECE_BYTES;
-          messages = this.#frames.push(unread.subarray(0, end));
+          this.#messages = this.#frames.push(unread.subarray(0, end));
+          this.#next = this.#messages.next().value;
           unread = unread.subarray(end);
-          next = 0;
         }
-        const first = next;
-        next = this.#receiveSome(messages, first);
-        const heard = { bytes: before - unread.length, requests: next - first };
+        const heard = { bytes: before - unread.length, requests: this.#receiveSome() };
         // Of one that has said bye, the close frame is still to be read.
         isWelcome = this.#closing === CLOSE.normal || this.#connections.heardStranger(this, heard);
       });
@@ -227,7 +227,7 @@ class WebSocketConnection extends Connection implements Wire {
         this.#socket.pause();
         await backlog;
       }
-    } while (isWelcome && (next < messages.length || unread.length > 0));
+    } while (isWelcome && (this.#next || unread.length > 0));
     // What else a stranger sends is not even read until the connection is closed.
     if (!isWelcome) this.#socket.pause();
     else if (this.#socket.isPaused()) this.#socket.resume();
@@ -244,25 +244,25 @@ class WebSocketConnection extends Connection implements Wire {
   }
 
   /**
-   * Carries out messages from `next` on, until their answers are enough for one write, or others have their
-   * turn. Returns the index of the first remaining one.
+   * Carries out messages, until their answers are enough for one write, or others have their turn. Returns
+   * their number.
    */
-  #receiveSome(messages: readonly WebSocketMessage[], next: number): number {
+  #receiveSome(): number {
     const { limits, scheduler } = this.#connections;
-    for (const first = next; next < messages.length; next++) {
+    let count = 0;
+    for (; this.#next; this.#next = this.#messages?.next().value, count++) {
       const isEnough = this.#writtenLength >= limits.outputBytesMax / 2 || !this.conversation.introduced;
-      if (this.conversation.backlog || (next > first && (isEnough || !scheduler.hasTime))) return next;
-      const { opcode, payload } = messages[next] as WebSocketMessage;
-      this.#receive(opcode, payload);
+      if (this.conversation.backlog || (count > 0 && (isEnough || !scheduler.hasTime))) return count;
+      this.#receive(this.#next);
     }
     const { fault } = this.#frames;
-    if (!fault || this.#closing !== undefined) return next;
+    if (!fault || this.#closing !== undefined) return count;
     if (fault.code === "LIMIT") this.#connections.counts.longFrames++;
     this.conversation.fail(fault, fault.close);
-    return next;
+    return count;
   }
 
-  #receive(opcode: number, payload: Uint8Array<ArrayBuffer>): void {
+  #receive({ opcode, payload }: WebSocketMessage): void {
     if (opcode === OPCODE.close) return this.#hearClose(payload);
     if (this.#closing !== undefined) return;
     if (opcode === OPCODE.ping) {
@@ -353,10 +353,12 @@ export class WebSocketFrames {
     this.#frameBytesMax = frameBytesMax;
   }
 
-  /** Takes the next bytes, and returns the messages that they complete. Keeps no reference to `bytes`. */
-  push(bytes: Uint8Array): readonly WebSocketMessage[] {
+  /**
+   * Takes the next bytes, and yields the messages that they complete: one at a time, since an empty one takes
+   * fifty times its bytes as an object. After the last one it keeps no reference to `bytes`.
+   */
+  *push(bytes: Uint8Array): Generator<WebSocketMessage, undefined> {
     const data = this.#joined(bytes);
-    const messages: WebSocketMessage[] = [];
     let at = 0;
     while (!this.fault) {
       const head = this.#head(data, at);
@@ -364,10 +366,9 @@ export class WebSocketFrames {
       if (!head || !start || data.length < start + head.length) break;
       at = start + head.length;
       const message = this.#take(head, unmasked(data, head));
-      if (message) messages.push(message);
+      if (message) yield message;
     }
     this.#keep(this.fault ? NO_BYTES : data.subarray(at));
-    return messages;
   }
 
   #head(data: Uint8Array, at: number): Head | undefined {

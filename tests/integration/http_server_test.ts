@@ -201,6 +201,21 @@ Deno.test("[P-61] a connection above connectionsPerAddressMax is told so, and cl
   }
 });
 
+Deno.test("[H-23] [P-88] an address that has all its connections can renew and check the daemon's health", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path, ["--connections-per-address-max", "2"]);
+  const http = await lockOverHttp(daemon, "a");
+  await using _first = await connectRaw(daemon, "tcp");
+  await using _second = await connectRaw(daemon, "tcp");
+  using slow = await Deno.connect({ port: daemon.httpPort });
+  deepEqual(await Promise.all([1, 2, 3, 4].map(() => http.renew())), [200, 200, 200, 200]);
+  await using third = await connectRaw(daemon, "tcp", { hello: false });
+  match((await third.hear()).error.message, /connectionsPerAddressMax/);
+  equal((await http.ask("POST", "/v1/locks", { body: { name: "b" } })).status, 429);
+  await slow.write(new TextEncoder().encode("GET /livez HTTP/1.0\r\n\r\n"));
+  match(await readToEnd(slow), /^HTTP\/1.1 200 /);
+});
+
 Deno.test("[P-61] one subject has a share of the connections, on every interface", async () => {
   using directory = temporaryDirectory();
   const keys = `${directory.path}/keys`;
@@ -229,7 +244,7 @@ Deno.test("[P-61] one subject has a share of the connections, on every interface
     `bearer.${testAccessKey("eve")}`,
   ]);
   const heard: string[] = [];
-  old.onopen = () => old.send('{"VersionMajor":0,"VersionMinor":1,"Command":2,"LockName":"b"}');
+  // It counts before its first request.
   old.onmessage = ({ data }) => heard.push(data);
   await within("the end of the WebSocket", new Promise((resolve) => old.onclose = resolve));
   match(heard.join(), new RegExp(excess));

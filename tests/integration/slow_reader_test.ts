@@ -67,6 +67,29 @@ function memoryOf(pid: number): number {
   return Number(kilobytes) * 1_024;
 }
 
+Deno.test("[P-60] thousands of tiny frames that wait for their turn take no more memory than their bytes", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path);
+  await using polite = await connect(daemon.url);
+  using stack = new DisposableStack();
+  const peers = [];
+  while (peers.length < 300) {
+    const peer = stack.use(await RawWebSocket.connect(daemon));
+    await peer.say(HELLO);
+    await peer.hear();
+    peers.push(peer);
+  }
+  const empty = webSocketBytes({ opcode: OPCODE.text, payload: new Uint8Array(0) });
+  const burst = Uint8Array.from({ length: 10_000 * empty.length }, (_, at) => empty[at % empty.length]!);
+  const before = memoryOf(daemon.pid);
+  await Promise.all(peers.map((peer) => peer.write(burst)));
+  await Promise.all(peers.map((peer) => peer.hear()));
+  await polite.who("a");
+  // 18 MB were sent; an object for each frame would be 1 GB.
+  const grownBy = memoryOf(daemon.pid) - before;
+  ok(grownBy < 300_000_000, `${grownBy} bytes`);
+});
+
 for (const [transport, connectDeaf] of Object.entries(DEAF_PEERS)) {
   Deno.test(`[P-60] a client that does not read is cut, and its lock goes on (${transport})`, async () => {
     using directory = temporaryDirectory();

@@ -9,7 +9,13 @@ import { type Mode, MODES } from "../../../../client/protocol/modes.ts";
 import type { SessionId } from "../../../../server/lock/commands.ts";
 import { compatible, CONFLICTS, covers, MODE_BIT, union } from "../../../../server/lock/mode.ts";
 import { PlaceList, WaitQueue } from "../../../../server/lock/queue.ts";
-import { LockRequest, Place, type RequestState, SessionLocks } from "../../../../server/lock/request.ts";
+import {
+  Conversion,
+  LockRequest,
+  Place,
+  type RequestState,
+  SessionLocks,
+} from "../../../../server/lock/request.ts";
 import { Resource } from "../../../../server/lock/resource.ts";
 import { blockersOf } from "../../../../server/lock/wait_graph.ts";
 import { LockBench } from "../../../support/lock_bench.ts";
@@ -492,4 +498,27 @@ Deno.test("covers: the union of a set covers every mode of it", () => {
   for (const set of possibleSets()) {
     for (const mode of set) ok(covers(union(bitsOf(set)), mode), `{${set}}, ${mode}`);
   }
+});
+
+Deno.test("[P-86] blockersOf finds one among many holders and conversions without looking at the others", () => {
+  const resource = new Resource("x");
+  let looks = 0;
+  const counted = <T extends { mode: Mode }>(one: T, { mode } = one) =>
+    Object.defineProperty(one, "mode", { get: () => (looks++, mode) });
+  const convert = (lock: Place, mode: Mode) => new Conversion(lock, 0, mode, 7, lock.request.arrival, 0);
+  for (let arrival = 1; arrival <= 1_000; arrival++) {
+    const lock = counted(place("NL", arrival, { resource }));
+    resource.hold(lock);
+    resource.addConversion(counted(convert(lock, "CR")));
+  }
+  const [writer, next] = [place("EX", 1_001, { resource }), place("NL", 1_002, { resource })];
+  for (const lock of [writer, next]) resource.hold(lock);
+  resource.addConversion(convert(next, "PW"));
+  const blockers = () => [...blockersOf(place("PR", 2_000, { resource }).request)];
+  deepEqual(blockers().map(({ request }) => request.id), [1_001, 1_002]);
+  looks = 0;
+  resource.change(writer, "CR");
+  resource.hold(place("CW", 1_003, { resource }));
+  deepEqual(blockers().map(({ request }) => request.id), [1_003, 1_002]);
+  equal(looks, 0);
 });

@@ -138,8 +138,10 @@ Deno.test("[P-17] [I-14] Connections finds a peer that vanishes after its hello,
 
 Deno.test("[P-88] Connections cuts the oldest stranger first, also if it has just read a page", () => {
   const { connections } = setUp();
+  Object.assign(connections.limits, { connectionsMax: 100 });
   const cut: number[] = [];
-  const strangers = Array.from({ length: 11 }, (_, index) => ({
+  // One more than the limit for an address, and the reserve.
+  const strangers = Array.from({ length: 27 }, (_, index) => ({
     peer: "192.0.2.2",
     cut: () => void cut.push(index),
   }));

@@ -14,7 +14,7 @@ Deno.test("WebSocketFrames keeps the text of an unfinished message, however many
   for (let at = begin.length; at < bytes.length; at += more.length) bytes.set(more, at);
   const peers = Array.from({ length: 20 }, () => new WebSocketFrames(65_536));
   const before = Deno.memoryUsage().heapUsed;
-  for (const frames of peers) deepEqual(frames.push(bytes), []);
+  for (const frames of peers) deepEqual([...frames.push(bytes)], []);
   const grownBy = Deno.memoryUsage().heapUsed - before;
   // Twenty times 60 KB, and what is not collected yet; an object for each fragment would be 200 MB.
   ok(grownBy < 100_000_000, `${grownBy} bytes`);
