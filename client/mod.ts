@@ -21,6 +21,8 @@ export type {
   Client,
   ListOptions,
   NamedParty,
+  OnceOptions,
+  OnceResult,
   Requester,
   Snapshot,
   TryOptions,

@@ -442,5 +442,6 @@ async function currentAccessKey(
   if (typeof accessKey !== "function") return accessKey?.trim();
   const asked = Promise.resolve(accessKey());
   if (!await isSettledFirst(asked, signal)) throw signal.reason;
-  return (await asked)?.trim();
+  // A file that was read without an encoding is a `Buffer`.
+  return (await asked)?.toString().trim();
 }

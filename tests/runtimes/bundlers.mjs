@@ -12,8 +12,8 @@ import { createRequire } from "node:module";
 import process from "node:process";
 
 // By variables, so that only this project has to have them.
-const [esbuild, vite, { default: webpack }] = await Promise.all(
-  ["esbuild", "vite", "webpack"].map((name) => import(name)),
+const [esbuild, vite, vite7, { default: webpack }] = await Promise.all(
+  ["esbuild", "vite", "vite7", "webpack"].map((name) => import(name)),
 );
 const here = import.meta.dirname ?? process.cwd();
 const require = createRequire(import.meta.url);
@@ -79,11 +79,13 @@ async function withVite() {
   };
   const common = { root: here, configFile: false, logLevel: "warn", customLogger };
   const output = { entryFileNames: "[name].js" };
-  await vite.build({
-    ...common,
-    base: "/vite/",
-    build: { outDir: "out/vite", rollupOptions: { input: { main: entry }, output } },
-  });
+  for (const [name, { build }] of Object.entries({ vite, vite7 })) {
+    await build({
+      ...common,
+      base: `/${name}/`,
+      build: { outDir: `out/${name}`, rollupOptions: { input: { main: entry }, output } },
+    });
+  }
   const input = { main: entry, worker: "@distrilock/client/worker" };
   await vite.build({
     ...common,

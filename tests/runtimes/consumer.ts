@@ -43,6 +43,8 @@ import {
   type NameEvent,
   type NameReport,
   type NameState,
+  type OnceOptions,
+  type OnceResult,
   type Party,
   type PartyRef,
   type ReleaseFailedEvent,
@@ -95,6 +97,7 @@ export interface Everything {
     WebLockSnapshot,
     WebLocksOptions,
   ];
+  readonly once: readonly [OnceOptions, OnceResult<number>];
   readonly leadership: readonly [Leader, LeadOptions, Term, TermBody];
   readonly statusStream: readonly [StatusEvent, StatusStream];
   readonly words: ErrorCode | EventName | Guarantee | LossReason | Mode | ModeName;

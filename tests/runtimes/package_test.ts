@@ -47,6 +47,7 @@ const TOOLS = [
   "ts-jest",
   "typescript",
   "vite",
+  "vite7",
   "vitest",
   "webpack",
 ];
@@ -194,7 +195,7 @@ Deno.test("webpack, esbuild and Vite make bundles that take locks through a work
   if (chromium === undefined) return console.warn("skipped: bundles in Chromium, which is not here");
   await using browser = await openBrowser(chromium);
   const page = await browser.newPage();
-  for (const name of ["webpack", "esbuild", "vite"]) {
+  for (const name of ["webpack", "esbuild", "vite", "vite7"]) {
     await page.goto(`${origin}/${name}/`);
     ok(await page.evaluate<number>(`work("${daemon.webSocketUrl}")`) > 0, name);
   }

@@ -3,8 +3,9 @@
  *
  * @module
  */
-import { dialer } from "../../address.ts";
 import { RUNTIME_CLOCK } from "../../clock.ts";
+import { unsupported } from "../../transport/transport.ts";
+import { webSocketOpener } from "../../transport/websocket.ts";
 import type { Order, Report } from "../messages.ts";
 import { RenewalWorker } from "../renewals.ts";
 
@@ -21,6 +22,11 @@ new RenewalWorker({
     post: (report) => scope.postMessage(report),
     listen: (onMessage) => scope.addEventListener("message", ({ data }) => onMessage(data)),
   },
-  dialWith: dialer,
+  // Not `dialer`: it imports TCP when needed, and Vite before 8 refuses a worker that has more than one file.
+  dialWith: () => (address, signal) => {
+    return address.protocol.startsWith("ws")
+      ? Promise.resolve(webSocketOpener(address, signal))
+      : Promise.reject(unsupported("this runtime cannot open sockets"));
+  },
   clock: RUNTIME_CLOCK,
 });

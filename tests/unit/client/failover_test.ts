@@ -5,6 +5,7 @@
  * @module
  */
 import { deepEqual, equal, match, notEqual, ok, rejects } from "node:assert/strict";
+import { Buffer } from "node:buffer";
 import { connectWith } from "../../../client/connect.ts";
 import { ConnectionError, LockLostError, LockTimeoutError } from "../../../client/errors.ts";
 import { BACKOFF_MS_MAX } from "../../../client/failover.ts";
@@ -475,7 +476,7 @@ Deno.test("connect and requests that find no server are rejected with the caller
 });
 
 Deno.test("connect asks the function that gives its access key before each hello, and trims what it gives", async () => {
-  const keys = ["old\n", "older", "new"];
+  const keys = ["old\n", Buffer.from("older\n") as never, "new"];
   const opened = await openClient(
     { reconnect: true, accessKey: () => Promise.resolve(keys.shift()) },
     undefined,
