@@ -73,7 +73,7 @@ export function parseAddress(url: string | URL): URL {
   if (!URL.canParse(String(url))) throw badAddress(url, "it is not a URL");
   const address = new URL(url);
   if (!isTcp(address) && address.protocol !== "ws:" && address.protocol !== "wss:") {
-    throw badAddress(url, "want distrilock:// distrilocks:// ws:// wss://");
+    throw badAddress(url, "it is not of distrilock://, distrilocks://, ws:// or wss://");
   }
   if (address.hostname === "") throw badAddress(url, "it names no host");
   if (address.username !== "" || address.password !== "") throw badAddress(url, "it has a user name");
@@ -90,5 +90,7 @@ export function parseAddress(url: string | URL): URL {
 }
 
 function badAddress(url: string | URL, why: string): TypeError {
-  return new TypeError(`Cannot connect to ${url}: ${why}, unlike distrilock://host:${TCP_PORT_DEFAULT}`);
+  return new TypeError(
+    `Cannot connect to ${url}: ${why}; an address looks like distrilock://host:${TCP_PORT_DEFAULT}`,
+  );
 }

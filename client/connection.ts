@@ -158,6 +158,7 @@ const UNREAD_MAX = 500;
  * with these, whoever waits for the answer does that.
  */
 const OWN: ReadonlySet<Operation> = new Set(["hello", "ping", "acquire", "convert", "renew", "cancel"]);
+const TIMES = ["wait", "ttl", "maxHold", "atLeast", "every", "grace"];
 
 interface Pending {
   readonly op: Operation;
@@ -214,7 +215,7 @@ export class Requests {
     const id = ++this.#lastId;
     const call = new Error();
     if (this.#end !== undefined) return { id, answer: Promise.reject(errorFrom(this.#end, call)) };
-    const request = checkRequest({ id, op, ...fields });
+    const request = checkRequest(inWholeMs({ id, op, ...fields }));
     if ("fault" in request) return { id, answer: Promise.reject(new LockError(request)) };
     const frame = encodeRequest(request);
     const letGo = OWN.has(op) ? undefined : this.#clock.hold?.();
@@ -349,6 +350,15 @@ export class Requests {
     for (const pending of this.#pending.values()) pending.reject(error);
     for (const ids of [this.#pending, this.#renewals, this.#others]) ids.clear();
   }
+}
+
+/** Rounds the times of a request up: programs compute them, and the protocol has no fractions. */
+function inWholeMs(request: Record<string, unknown>): Record<string, unknown> {
+  for (const field of TIMES) {
+    const ms = request[field];
+    if (typeof ms === "number") request[field] = Math.ceil(ms);
+  }
+  return request;
 }
 
 /** Resolves to true when the promise settles before one of the signals aborts. Never rejects. */

@@ -24,6 +24,8 @@ export interface LeaseOptions {
   readonly clock: Clock;
   /** When the lease began by the clock, or earlier. */
   readonly sinceMs: number;
+  /** When it was asked for, if it may have begun before `sinceMs`. */
+  readonly askedMs?: number;
   /** Milliseconds from the beginning or the last renewal; absent: the lease needs no renewal. */
   readonly ttlMs?: number | undefined;
   /** Milliseconds from the beginning, renewed or not. */
@@ -119,7 +121,9 @@ export class Lease {
     const hold = this.#hold;
     // The server counts `maxHold` from the grant, whose answer may have been delayed.
     if (hold !== undefined && leftMs < (lifeMs ?? Infinity)) {
-      hold.sinceMs = Math.min(hold.sinceMs, sentMs + leftMs - hold.lifeMs);
+      // A slow renewal says less than there is, and the next one corrects it.
+      const { sinceMs, askedMs = sinceMs } = this.#options;
+      hold.sinceMs = Math.max(askedMs, sentMs + leftMs - hold.lifeMs);
     }
     this.#arm();
   }
@@ -239,7 +243,12 @@ function deadline(sinceMs: number, lifeMs: number, reason: LossReason): Deadline
 }
 
 function endOf({ sinceMs, lifeMs }: Deadline): number {
-  return sinceMs + lifeMs - lifeMs * DRIFT - Math.min(lifeMs * STOP, STOP_MS_MAX);
+  return sinceMs + withoutMargin(lifeMs);
+}
+
+/** Returns for how long a holder counts on a lease of `lifeMs`, in milliseconds. */
+export function withoutMargin(lifeMs: number): number {
+  return lifeMs * (1 - DRIFT) - Math.min(lifeMs * STOP, STOP_MS_MAX);
 }
 
 function warningOf({ sinceMs, lifeMs }: Deadline): number {

@@ -24,7 +24,7 @@ import {
   type LossDetails,
   thrownHere,
 } from "./errors.ts";
-import { Lease, STOP_MS_MAX } from "./lease.ts";
+import { Lease, type LeaseOptions, STOP_MS_MAX } from "./lease.ts";
 import type {
   AnswerByOperation,
   GrantAnswer,
@@ -302,8 +302,12 @@ class SessionLock implements Lock {
   /** Stops the timer of {@link lapse}. */
   #stopRelease = () => {};
 
-  /** @param sinceMs A time by the clock that is not later than the grant. */
-  constructor(grant: GrantAnswer, locks: Locks, options: AcquireOptions, sinceMs: number) {
+  constructor(
+    grant: GrantAnswer,
+    locks: Locks,
+    options: AcquireOptions,
+    times: Pick<LeaseOptions, "sinceMs" | "askedMs">,
+  ) {
     const all = grant.all ?? [grant];
     this.name = grant.name;
     for (const { name, token, slot } of all) {
@@ -322,7 +326,7 @@ class SessionLock implements Lock {
     this.#listeners = options;
     this.#lease = new Lease({
       clock: this.#session.clock,
-      sinceMs,
+      ...times,
       ttlMs: options.ttl,
       maxHoldMs: options.maxHold,
       renews: options.renew ?? true,
@@ -669,8 +673,12 @@ export class Locks {
     let isLate = false;
     const { id, answer } = requests.send("acquire", fields, (grant: GrantAnswer) => {
       const nowMs = clock.now();
-      isLate = nowMs - sentMs > Math.min(ttl, maxHold) / 3 || this.session.validMs() === 0;
-      const lock = new SessionLock(grant, this, options, isLate ? nowMs : sentMs);
+      // What the wait takes of a `ttl` comes back with the next renewal; what it takes of `maxHold` does not.
+      isLate = nowMs - sentMs > Math.min(ttl / 3, maxHold / 100) || this.session.validMs() === 0;
+      const lock = new SessionLock(grant, this, options, {
+        sinceMs: isLate ? nowMs : sentMs,
+        askedMs: sentMs,
+      });
       this.#locks.set(lock.id, lock);
       if (id < this.#lastReleaseAll && requests.has(this.#lastReleaseAll)) {
         // The server frees it, too ([P-45]): its caller must never get it.

@@ -20,6 +20,7 @@
 import { type ChildProcess, spawn } from "node:child_process";
 import { readFileSync } from "node:fs";
 import type { Clock } from "../clock.ts";
+import { withoutMargin } from "../lease.ts";
 import type { Lock } from "../lock.ts";
 import type { Child } from "./child.ts";
 import type { LockTimes } from "./lock_options.ts";
@@ -43,6 +44,8 @@ const WATCHDOG_SHARE = 1 / 2;
 
 /** How much later than the lock the command may have begun, in milliseconds. */
 const HELD_SLACK_MS = 1_000;
+/** What a short wait leaves of `maxHoldMs` at least. */
+const HELD_SHARE = 0.99;
 
 export interface SupervisorOptions
   extends Pick<LockTimes, "killAfterMs" | "leadMs">, Partial<Pick<LockTimes, "maxHoldMs">> {
@@ -65,7 +68,7 @@ export class Supervisor {
   /** Why no daemon continues the session, if one has answered that. */
   refusal: string | undefined;
   #mustEndMs = Infinity;
-  /** When `maxHoldMs` is over, or a moment later. */
+  /** About when the lock takes `maxHoldMs` for over. */
   readonly #heldUntilMs: number;
   /** The end of the guaranteed time, by the last check. */
   #certainUntilMs = Infinity;
@@ -78,7 +81,7 @@ export class Supervisor {
 
   constructor(options: SupervisorOptions) {
     this.#options = options;
-    this.#heldUntilMs = options.clock.now() + (options.maxHoldMs ?? Infinity);
+    this.#heldUntilMs = options.clock.now() + withoutMargin(HELD_SHARE * (options.maxHoldMs ?? Infinity));
     options.lock.signal.addEventListener("abort", this.#onLoss);
     this.check();
   }

@@ -59,6 +59,7 @@ SLICE_SECONDS = 2.0  # how often the thread reads the clock: its timers stand st
 BESIDE_SECONDS = 1.0  # after that long a silence of a server the next one is tried, too
 STOP_SECONDS = 1.0  # how long a holder that has lost its lock here has to stop before others get it
 RECORD_SECONDS = 30.0  # how long `set_done` tries while the server's store does not answer
+TTL_SECONDS_MIN = 0.1  # a shorter one is refused
 SILENT_BEATS_MAX = 3  # a server is given up after a silence of that many heartbeats [P-17]
 
 Message = Dict[str, Any]
@@ -430,10 +431,10 @@ class Lock:
         self._why: Optional[str] = None  # it was lost
         self._is_releasing = self._is_released = False
         self._ttl: float = options.get("ttl") or math.inf
-        life = min(self._ttl, options.get("max_hold") or math.inf)
+        max_hold = options.get("max_hold") or math.inf
         # After a wait it is unknown how long the grant was on its way: a renewal will tell what is left.
-        self._is_late = _now() - sent > life / 3
-        self._until = _end_of(_now() if self._is_late else sent, life)
+        self._is_late = _now() - sent > min(self._ttl / 3, max_hold / 100)
+        self._until = _end_of(_now() if self._is_late else sent, min(self._ttl, max_hold))
         self._renew_at = sent + self._ttl / 3
         self._last_change = 0
         session.keep(self._id, self)
@@ -577,9 +578,10 @@ class Lock:
 
         def send() -> None:
             self._session.put(request)
-            if ttl:
+            if ttl and ttl >= TTL_SECONDS_MIN:
                 self._last_change = request.id
-                # The server may count the new life before its answer comes.
+                # The server may count the new life before its answer comes, and though that is a refusal.
+                self._ttl = min(self._ttl, ttl)
                 self._until = min(self._until, _end_of(request.sent, ttl))
             self._renew_at = _now() + min(self._ttl, ttl or self._ttl) / 6
             self._session.due = 0

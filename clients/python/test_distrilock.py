@@ -862,6 +862,26 @@ class ClockTest(unittest.TestCase):
             lock.check()
             self.assertTrue(lock.release())
 
+    def test_lock_is_renewed_by_a_shorter_ttl_that_the_store_did_not_answer(self) -> None:
+        with FakeServer({}) as server, distrilock.connect(server.url) as client:
+            lock = client.acquire("a", ttl=3_600)
+            for code, ttl in (("BAD_REQUEST", 0.000_1), ("STORE_UNAVAILABLE", 2)):
+                server.before["renew"] = lambda: code
+                with self.assertRaisesRegex(distrilock.LockError, "Cannot do that"):
+                    lock.renew(ttl)
+                lock.check()
+            del server.before["renew"]
+            heard = [server.heard.get(timeout=PATIENCE) for _ in range(6)]
+            self.assertEqual(heard, ["hello", "acquire", "renew", "renew", "renew", "renew"])
+            self.assertTrue(lock.release())
+
+    def test_wait_is_not_taken_from_max_hold(self) -> None:
+        with FakeServer({}) as server, distrilock.connect(server.url) as client:
+            server.before["acquire"] = lambda: time.sleep(0.4)
+            self.assertTrue(client.acquire("a", max_hold=30).release())
+            heard = [server.heard.get(timeout=PATIENCE) for _ in range(3)]
+            self.assertEqual(heard, ["hello", "acquire", "renew"])
+
     def test_what_is_asked_of_a_lock_whose_connection_ends_says_that_it_is_lost(self) -> None:
         asks: List[Tuple[str, Callable[[distrilock.Lock], None]]] = [
             ("convert", lambda lock: lock.convert("PR")), ("renew", lambda lock: lock.renew()),

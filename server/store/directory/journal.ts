@@ -195,16 +195,22 @@ interface DeadJournal {
   deadMs: number;
   /** The longest grace of a session or lock that was ever in it, in milliseconds. */
   graceMs: number;
-  /**
-   * The names of all locks in it, with the time until which they are taken in each mode, in milliseconds
-   * since 1970; undefined when that has to be found out anew.
-   */
-  held: Map<string, Map<Mode, number>> | undefined;
+  /** The same without least holds: for how long a client may come back. */
+  awaitedMs: number;
+  /** The names of all locks in it; undefined when they have to be found out anew. */
+  held: Map<string, HeldName> | undefined;
   /** The locks in it at each of their names; undefined like {@link held}. */
   locks: FoundLock[] | undefined;
   /** Until when another daemon works on it, as far as is known. */
   busyMs: number;
   readonly sessions: Map<string, { saved: SavedSession; readonly requests: Map<number, SavedRequest> }>;
+}
+
+/** Until when a name is taken in each mode, and by least holds alone: in milliseconds since 1970. */
+interface HeldName {
+  /** Infinity: for as long as a client may come back. */
+  readonly modes: Map<Mode, number>;
+  keptMs: number;
 }
 
 /** The journals of a directory: that of this daemon, and those of daemons that have ended. */
@@ -522,6 +528,7 @@ export class Journals implements SessionJournals {
       run: undefined,
       setMs: 0,
       graceMs: 0,
+      awaitedMs: 0,
       held: undefined,
       locks: undefined,
       busyMs: 0,
@@ -561,13 +568,15 @@ export class Journals implements SessionJournals {
     const now = this.#clock.now();
     const wallMs = epochMsOf(this.#clock) + now;
     let [modes, forMs] = [0, 0];
-    for (const [mode, untilMs] of (journal.held ??= heldIn(journal)).get(name) ?? []) {
+    const held = (journal.held ??= heldIn(journal)).get(name);
+    const awaitedMs = Math.max(journal.deadMs + journal.awaitedMs - now, (held?.keptMs ?? 0) - wallMs);
+    for (const [mode, untilMs] of held?.modes ?? []) {
       // No client comes back after the longest grace. The mark may go then, and all of it at once: as long as
       // it stands, a late client goes on.
-      if (untilMs === Infinity && now > journal.deadMs + journal.graceMs) return NOTHING_LEFT;
+      if (untilMs === Infinity && awaitedMs < 0) return NOTHING_LEFT;
       if (untilMs <= wallMs) continue;
       modes |= MODE_BIT[mode];
-      forMs = Math.max(forMs, untilMs - wallMs);
+      forMs = Math.max(forMs, untilMs === Infinity ? awaitedMs : untilMs - wallMs);
     }
     return { mode: union(modes), forMs, deadForMs: now - journal.deadMs };
   }
@@ -777,13 +786,15 @@ export class Journals implements SessionJournals {
         if (request) requests?.set(lock, request);
         else requests?.delete(lock);
         const ttlMs = saved?.countsTtl ? Math.min(request?.ttlMs ?? 0, saved.graceMs) : 0;
-        journal.graceMs = Math.max(journal.graceMs, request?.wanted.atLeastMs ?? 0, ttlMs);
+        journal.awaitedMs = Math.max(journal.awaitedMs, ttlMs);
+        journal.graceMs = Math.max(journal.graceMs, request?.wanted.atLeastMs ?? 0);
       } else if (value) {
         const saved = moved(value as SavedSession, journal.setMs);
-        if (!saved.countsTtl) journal.graceMs = Math.max(journal.graceMs, saved.graceMs);
+        if (!saved.countsTtl) journal.awaitedMs = Math.max(journal.awaitedMs, saved.graceMs);
         journal.sessions.set(id, { saved, requests: new Map() });
       } else journal.sessions.delete(id);
     }
+    journal.graceMs = Math.max(journal.graceMs, journal.awaitedMs);
   }
 }
 
@@ -848,8 +859,8 @@ function locksOn({ sessions }: DeadJournal, isMeant: IsMeant): FoundLock[] {
   return found;
 }
 
-function heldIn({ sessions }: DeadJournal): Map<string, Map<Mode, number>> {
-  const held = new Map<string, Map<Mode, number>>();
+function heldIn({ sessions }: DeadJournal): Map<string, HeldName> {
+  const held = new Map<string, HeldName>();
   for (const { saved: { graceMs, countsTtl }, requests } of sessions.values()) {
     for (const { places, sinceMs, endsMs, wanted: { atLeastMs = 0 }, brokenWhy } of requests.values()) {
       if (brokenWhy !== undefined) continue;
@@ -858,8 +869,9 @@ function heldIn({ sessions }: DeadJournal): Map<string, Map<Mode, number>> {
       const untilMs = Math.max(sinceMs + atLeastMs, lifeMs);
       for (const { name, mode, token } of places) {
         if (token === 0) continue;
-        const modes = held.get(name) ?? new Map<Mode, number>();
-        held.set(name, modes.set(mode, Math.max(untilMs, modes.get(mode) ?? 0)));
+        const known = held.getOrInsertComputed(name, () => ({ modes: new Map(), keptMs: 0 }));
+        known.modes.set(mode, Math.max(untilMs, known.modes.get(mode) ?? 0));
+        if (atLeastMs > 0) known.keptMs = Math.max(known.keptMs, sinceMs + atLeastMs);
       }
     }
   }

@@ -225,6 +225,40 @@ Deno.test("[P-43] Client.acquire counts a maxHold whose grant was long in coming
   equal((await acquiring).remaining(), 3_400);
 });
 
+Deno.test("Client.acquire rounds times up to whole milliseconds", async () => {
+  const { client, server } = await openClient();
+  const acquiring = client.acquire("a", { wait: 0.5, ttl: 10_000 / 3, maxHold: 5_000.1 });
+  const request = server.take("acquire");
+  deepEqual([request.wait, request.ttl, request.maxHold], [1, 3_334, 5_001]);
+  server.grant(request);
+  ok((await acquiring).held);
+});
+
+Deno.test("[P-35] a wait is not taken from maxHold", async () => {
+  const { client, server, clock } = await openClient();
+  const acquiring = client.acquire("a", { maxHold: 30_000 });
+  const request = server.take("acquire");
+  await clock.advance(9_000);
+  server.grant(request);
+  await settle();
+  server.say({
+    id: server.take("renew").id,
+    ok: true,
+    lock: request.id,
+    expires: EXPIRES,
+    expiresIn: 30_000,
+  });
+  equal((await acquiring).remaining(), 28_500);
+});
+
+Deno.test("[P-35] a slow renewal is not taken from maxHold", async () => {
+  const { server, clock, lock } = await openLock("a", { ttl: 27_000, maxHold: 30_000 });
+  await clock.advance(17_000);
+  server.say({ id: server.take("renew").id, ok: true, lock: lock.id, expires: EXPIRES, expiresIn: 13_000 });
+  await settle();
+  equal(lock.remaining(), 11_500);
+});
+
 Deno.test("Client.acquire is rejected when the grant ran out on its way", async () => {
   const { client, server, clock } = await openClient();
   const acquiring = client.acquire("a", { ttl: 3_000 });

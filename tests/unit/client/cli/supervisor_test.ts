@@ -6,6 +6,7 @@
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { checkWhenRead } from "../../../../client/abort.ts";
 import { Supervisor } from "../../../../client/cli/supervisor.ts";
+import { withoutMargin } from "../../../../client/lease.ts";
 import { HandClock } from "../hand_clock.ts";
 
 /** Times as of a lock with ten seconds. */
@@ -28,7 +29,14 @@ interface Stage {
 }
 
 function stage(
-  { lifeMs = LIFE_MS, killAfterMs = KILL_AFTER_MS, family = [7], immortal = false, asked = false } = {},
+  {
+    lifeMs = LIFE_MS,
+    maxHoldMs = Infinity,
+    killAfterMs = KILL_AFTER_MS,
+    family = [7],
+    immortal = false,
+    asked = false,
+  } = {},
 ): Stage {
   const clock = new HandClock();
   const controller = new AbortController();
@@ -49,6 +57,7 @@ function stage(
     },
     clock,
     killAfterMs,
+    maxHoldMs,
     leadMs: killAfterMs + LEAD_MS - KILL_AFTER_MS,
     tell: (text) => note(text.replace(/:.*/, "")),
     watchdog: {
@@ -165,6 +174,14 @@ Deno.test("Supervisor ends the command in time before an end that it is told of"
   await play.clock.advance(30_000);
   equal(doneOf(play)[1], "24750 SIGTERM");
   equal(doneOf(play)[3], "29750 SIGKILL");
+});
+
+Deno.test("Supervisor says that --max-hold is over, however long that is", async () => {
+  for (const maxHoldMs of [10_000, 30_000, 3_600_000]) {
+    const play = stage({ lifeMs: withoutMargin(maxHoldMs), maxHoldMs });
+    await play.clock.advance(maxHoldMs);
+    match(doneOf(play)[0]!, /Cannot keep the lock$/);
+  }
 });
 
 Deno.test("Supervisor that stood still finds out before anything else", async () => {

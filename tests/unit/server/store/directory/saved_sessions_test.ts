@@ -462,6 +462,24 @@ for (const isBack of [true, false]) {
   });
 }
 
+Deno.test("[P-100] after a death a lock stays for its grace or the rest of its minimum hold, not for all of that", () => {
+  for (const restMs of [0, 2 * GRACE_MS]) {
+    using bench = new StoreBench();
+    const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
+    one.grant(1, "EX", { ...GRACED, name: "y" });
+    const wanted = { names: ["x"], mode: "EX", waitMs: 0, atLeastMs: 10 * GRACE_MS } as const;
+    one.store.acquire({ session: "g" as SessionId, request: 2, ...wanted }, bench.nowMs);
+    one.work();
+    bench.pass(10 * GRACE_MS - restMs);
+    one.kill();
+    equal(other.refusal(1, "EX"), "BUSY");
+    bench.pass(Math.max(GRACE_MS, restMs) - 10);
+    equal(other.refusal(2, "EX"), "BUSY");
+    bench.pass(20 + MARK_RETRY_MS);
+    other.grant(3, "EX");
+  }
+});
+
 Deno.test("a journal that was cut, or has other lines, is read as far as it goes", () => {
   using bench = new StoreBench();
   const one = bench.daemon({ saves: true });
