@@ -5,6 +5,7 @@ import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
 import { hasOpenssl, startTlsDaemon } from "../support/certificates.ts";
 import { startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";
+import { turnsPass } from "../support/stage_steps.ts";
 import { pause } from "../support/storm_players.ts";
 import { type Greedy, type GreedyKind, startGreedy } from "../support/greedy.ts";
 import { readToEnd } from "../support/hostile_input.ts";
@@ -116,7 +117,6 @@ Deno.test("[P-86] requests over HTTP whose bodies end at once have one share of 
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   await using client = await connect(daemon.url);
-  const polite = await client.acquire("polite", { ttl: 60_000 });
   // To find who blocks a request takes some milliseconds.
   const names = Array.from({ length: 32 }, (_, index) => `a${index}`);
   await using stack = new AsyncDisposableStack();
@@ -124,8 +124,8 @@ Deno.test("[P-86] requests over HTTP whose bodies end at once have one share of 
     const holder = stack.use(await connect(daemon.url));
     await Promise.all(Array.from({ length: 300 }, () => holder.acquire(names, { mode: "NL" })));
   }
-  await client.acquire(names);
-  const body = JSON.stringify({ names });
+  const polite = await client.acquire(names);
+  const body = JSON.stringify({ names, mode: "CR" });
   const head = ["POST /v1/locks HTTP/1.1", "Host: localhost", "Content-Type: application/json"];
   const text = [...head, `Content-Length: ${body.length}`, "Connection: close", "", body].join("\r\n");
   const request = new TextEncoder().encode(text);
@@ -137,12 +137,15 @@ Deno.test("[P-86] requests over HTTP whose bodies end at once have one share of 
   equal((await rawHttp(daemon.httpPort, ["GET /v1/status HTTP/1.1", "Host: localhost"])).status, 200);
   daemon.kill("SIGSTOP");
   await Promise.all(sockets.map((socket) => socket.write(request.subarray(-1))));
+  // The answers show in which order the daemon has worked, however slowly they are read.
+  const released = polite.release();
+  await turnsPass(5);
   daemon.kill("SIGCONT");
-  let [answers, renewals] = [0, 0];
-  const refused = Promise.all(sockets.map((socket) => readToEnd(socket).finally(() => answers++)));
-  for (; answers < sockets.length; renewals++) await polite.renew();
-  for (const answer of await refused) match(answer, /"code":"BUSY"/);
-  ok(renewals > 30, `${renewals} renewals were answered meanwhile`);
+  await released;
+  const answers = await Promise.all(sockets.map(readToEnd));
+  for (const answer of answers) match(answer, /^HTTP\/1.1 201 |"code":"BUSY"/);
+  const before = answers.filter((answer) => answer.includes('"code":"BUSY"')).length;
+  ok(before < sockets.length / 4, `${before} requests were carried out before the release`);
 });
 
 Deno.test({
