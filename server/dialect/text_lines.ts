@@ -384,7 +384,8 @@ export function readTextLine(line: string): TextCommand | TextFault {
     else if (field === "timeout") timeoutMs = Math.min(Math.max(Number(value), LIFE_MS_MIN), LIFE_MS_MAX);
     else if (field === "fence") fence = Number(value);
   }
-  return { verb, nonce, accessKey, lock, timeoutMs, fence };
+  // A copy: a part of a string keeps all of it in memory, for as long as a wait or a lock lasts.
+  return JSON.parse(JSON.stringify({ verb, nonce, accessKey, lock, timeoutMs, fence }));
 }
 
 /** Returns what is wrong with the value of a field, as the end of a sentence, or undefined. */

@@ -81,8 +81,8 @@ const UNSENT_SHARE = 3 / 4;
 const STRANGER_BYTES_MAX = 16_384;
 /** For how many bytes each of its requests counts: a short one costs no less than a long one. */
 const STRANGER_REQUEST_BYTES = 1_024;
-/** How much a stranger has read at a time, in bytes: so the rest of a flood is never parsed. */
-export const STRANGER_PIECE_BYTES = 4_096;
+/** How much is parsed at a time, in bytes: so the rest of a stranger's flood never is. */
+export const PIECE_BYTES = 4_096;
 
 /**
  * Number of connections that are accepted above `connectionsMax` and `connectionsPerAddressMax`, so that

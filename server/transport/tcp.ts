@@ -19,7 +19,7 @@ import type { Fault } from "../../client/protocol/codes.ts";
 import { LineFrames } from "../../client/protocol/frames.ts";
 import { CLOSE, type Conversation, type Dialects, type Wire } from "../dialect/conversation.ts";
 import { GobAnswers, GobRequests, isGob } from "../dialect/legacy.ts";
-import { Connection, type Connections, STRANGER_PIECE_BYTES } from "./connections.ts";
+import { Connection, type Connections, PIECE_BYTES } from "./connections.ts";
 import {
   isConnectionError,
   type Port,
@@ -190,20 +190,21 @@ class TcpConnection extends Connection implements Wire {
   }
 
   async #readToEnd(): Promise<void> {
-    let buffer = new Uint8Array(STRANGER_PIECE_BYTES);
+    let buffer = new Uint8Array(PIECE_BYTES);
     for (;;) {
       const turn = this.#connections.scheduler.turnToRead();
       if (turn) await turn;
       const count = await this.#socket.read(buffer);
       if (count === null) return;
-      let lines: readonly string[] | undefined;
-      let next = 0;
+      let lines: readonly string[] = [];
+      let [next, at] = [0, 0];
       do {
         const served = this.#connections.serve(this, () => {
           if (this.#state !== "open") return;
+          // In pieces: short lines that wait for their turn take many times their bytes as strings.
+          const bytes = next < lines.length ? 0 : Math.min(count - at, PIECE_BYTES);
+          if (bytes > 0) [lines, next] = [this.#cutIntoLines(buffer.subarray(at, at += bytes)), 0];
           const first = next;
-          const bytes = lines ? 0 : count;
-          lines ??= this.#cutIntoLines(buffer.subarray(0, count));
           next = this.#receive(lines, next);
           this.#connections.heardStranger(this, { bytes, requests: next - first });
         });
@@ -214,7 +215,7 @@ class TcpConnection extends Connection implements Wire {
         // Nor do its requests, while the store has not answered many earlier ones.
         const { backlog } = this.conversation;
         if (backlog) await backlog;
-      } while (this.#state === "open" && lines && next < lines.length);
+      } while (this.#state === "open" && (next < lines.length || at < count));
       if (count === buffer.length && count < READ_BYTES_MAX) buffer = new Uint8Array(2 * count);
     }
   }

@@ -28,7 +28,7 @@ import {
   type Wire,
 } from "../dialect/conversation.ts";
 import { GobAnswers, GobRequests } from "../dialect/legacy.ts";
-import { Connection, type Connections, STRANGER_PIECE_BYTES } from "./connections.ts";
+import { Connection, type Connections, PIECE_BYTES } from "./connections.ts";
 
 /**
  * The subprotocol that is accepted when a client names it. It must name one to send an access key, see
@@ -203,7 +203,7 @@ class WebSocketConnection extends Connection implements Wire {
         const before = unread.length;
         if (!this.#next) {
           // Parsing counts as part of its work: one read may have thousands of frames without a message.
-          const end = this.conversation.introduced ? before : STRANGER_PIECE_BYTES;
+          const end = this.conversation.introduced ? before : PIECE_BYTES;
           this.#messages = this.#frames.push(unread.subarray(0, end));
           this.#next = this.#messages.next().value;
           unread = unread.subarray(end);

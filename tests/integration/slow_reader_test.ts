@@ -90,6 +90,46 @@ Deno.test("[P-60] thousands of tiny frames that wait for their turn take no more
   ok(grownBy < 300_000_000, `${grownBy} bytes`);
 });
 
+/** A daemon that ends when its objects take more than 100 MB. */
+function startWithSmallHeap(directory: string): Promise<DaemonProcess> {
+  return startDaemonProcess(directory, [], { DENO_V8_FLAGS: "--max-old-space-size=100" });
+}
+
+Deno.test("[P-60] thousands of tiny lines that wait for their turn do not fill the memory", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startWithSmallHeap(directory.path);
+  await using polite = await connect(daemon.url);
+  using stack = new DisposableStack();
+  const peers = [];
+  while (peers.length < 300) {
+    const peer = stack.use(await Deno.connect({ port: daemon.tcpPort }));
+    await writeAll(peer, ENCODER.encode(`${HELLO}\n`));
+    await peer.read(new Uint8Array(4_096));
+    peers.push(peer);
+  }
+  // The long line lets the read buffer grow.
+  const burst = ENCODER.encode(`${" ".repeat(61_439)}\n${"abc\n".repeat(16_384)}`);
+  await Promise.all(peers.map((peer) => writeAll(peer, burst)));
+  for (const peer of peers) {
+    for (let bytes = 0; bytes < 1_000;) bytes += await peer.read(new Uint8Array(4_096)) ?? Infinity;
+  }
+  ok(await polite.tryAcquire("a"));
+});
+
+Deno.test("[P-60] a wait of the text dialect does not keep its whole line in memory", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startWithSmallHeap(directory.path);
+  await using polite = await connect(daemon.url);
+  const names = Array.from({ length: 2_500 }, (_, index) => `a-name-of-some-length-${index}`);
+  await Promise.all(names.map((name) => polite.acquire(name)));
+  using peer = await Deno.connect({ port: daemon.tcpPort });
+  await writeAll(peer, ENCODER.encode("HELLO 1 n\n"));
+  for (const name of names) {
+    await writeAll(peer, ENCODER.encode(`ON ${name} ${"0".repeat(60_000)}1000 a-nonce-of-some-length\n`));
+  }
+  await eventually("all wait", async () => (await polite.who(names.at(-1)!)).waitingCount === 1);
+});
+
 for (const [transport, connectDeaf] of Object.entries(DEAF_PEERS)) {
   Deno.test(`[P-60] a client that does not read is cut, and its lock goes on (${transport})`, async () => {
     using directory = temporaryDirectory();
