@@ -57,6 +57,8 @@ export type AskedLife = Deadline;
 export class Lease {
   readonly #options: LeaseOptions;
   readonly #hold: Deadline | undefined;
+  /** Until when `maxHoldMs` lasts at least. */
+  #provenMs: number;
   #life: Deadline | undefined;
   /** Renewals without an answer. The shortest of them already limits the lease. */
   readonly #asked = new Set<AskedLife>();
@@ -68,7 +70,8 @@ export class Lease {
   #disarm = () => {};
 
   constructor(options: LeaseOptions) {
-    const { sinceMs, ttlMs, maxHoldMs } = this.#options = options;
+    const { sinceMs, askedMs = sinceMs, ttlMs, maxHoldMs } = this.#options = options;
+    this.#provenMs = askedMs + (maxHoldMs ?? Infinity);
     if (maxHoldMs !== undefined) this.#hold = deadline(sinceMs, maxHoldMs, "max-hold");
     if (ttlMs !== undefined) this.#live(sinceMs, ttlMs);
     this.#arm();
@@ -102,8 +105,8 @@ export class Lease {
 
   /** Records that a renewal is sent now. Returns the requested lease, if its duration is new. */
   renewing(ttlMs: number | undefined): AskedLife | undefined {
-    // An invalid duration will not be sent either.
-    if (ttlMs === undefined || !(ttlMs >= LIFE_MS_MIN)) return undefined;
+    // An invalid duration will not be sent either; a fraction is rounded up.
+    if (ttlMs === undefined || !(Math.ceil(ttlMs) >= LIFE_MS_MIN)) return undefined;
     const asked = deadline(this.#options.clock.now(), ttlMs, "expired");
     this.#asked.add(asked);
     this.#arm();
@@ -119,11 +122,12 @@ export class Lease {
     const isNews = asked !== undefined || sentMs >= (this.#life?.sinceMs ?? sentMs);
     if (lifeMs !== undefined && isNews) this.#live(sentMs, lifeMs);
     const hold = this.#hold;
+    // `leftMs` counts from some moment since `sentMs`. Within those bounds the known end stays.
+    if (leftMs < Infinity) this.#provenMs = Math.max(this.#provenMs, sentMs + leftMs);
     // The server counts `maxHold` from the grant, whose answer may have been delayed.
     if (hold !== undefined && leftMs < (lifeMs ?? Infinity)) {
-      // A slow renewal says less than there is, and the next one corrects it.
-      const { sinceMs, askedMs = sinceMs } = this.#options;
-      hold.sinceMs = Math.max(askedMs, sentMs + leftMs - hold.lifeMs);
+      this.#provenMs = Math.min(this.#provenMs, this.#options.clock.now() + leftMs);
+      hold.sinceMs = this.#provenMs - hold.lifeMs;
     }
     this.#arm();
   }

@@ -59,7 +59,7 @@ SLICE_SECONDS = 2.0  # how often the thread reads the clock: its timers stand st
 BESIDE_SECONDS = 1.0  # after that long a silence of a server the next one is tried, too
 STOP_SECONDS = 1.0  # how long a holder that has lost its lock here has to stop before others get it
 RECORD_SECONDS = 30.0  # how long `set_done` tries while the server's store does not answer
-TTL_SECONDS_MIN = 0.1  # a shorter one is refused
+TTL_MS_MIN = 100  # a shorter one is refused
 SILENT_BEATS_MAX = 3  # a server is given up after a silence of that many heartbeats [P-17]
 
 Message = Dict[str, Any]
@@ -572,13 +572,17 @@ class Lock:
                 self._ttl = ttl
             # An answer from before the last change of `ttl` says nothing any more.
             if request.id >= self._last_change and "expiresIn" in answer:
-                self._until = _end_of(sent, answer["expiresIn"] / 1000)
+                left = min(self._ttl, answer["expiresIn"] / 1000)
+                # That counts from some moment since `sent`. Within those bounds the known end stays.
+                known = -math.inf if self._is_late else self._until
+                self._until = max(_end_of(sent, left), min(known, _end_of(_now(), left)))
+                self._is_late = False
                 self._renew_at = sent + self._ttl / 3
                 self._session.due = 0
 
         def send() -> None:
             self._session.put(request)
-            if ttl and ttl >= TTL_SECONDS_MIN:
+            if ttl and round(ttl * 1000) >= TTL_MS_MIN:
                 self._last_change = request.id
                 # The server may count the new life before its answer comes, and though that is a refusal.
                 self._ttl = min(self._ttl, ttl)

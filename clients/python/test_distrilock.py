@@ -875,6 +875,16 @@ class ClockTest(unittest.TestCase):
             self.assertEqual(heard, ["hello", "acquire", "renew", "renew", "renew", "renew"])
             self.assertTrue(lock.release())
 
+    def test_slow_renewal_is_not_taken_from_max_hold(self) -> None:
+        now, delays = distrilock._now, [0]
+        with mock.patch.object(distrilock, "_now", lambda: now() + sum(delays)):
+            with FakeServer({}) as server, distrilock.connect(server.url) as client:
+                lock = client.acquire("a", max_hold=600)
+                # Its answer says that 2 s are left.
+                server.before["renew"] = lambda: delays.append(500)
+                lock.renew()
+                lock.check()
+
     def test_wait_is_not_taken_from_max_hold(self) -> None:
         with FakeServer({}) as server, distrilock.connect(server.url) as client:
             server.before["acquire"] = lambda: time.sleep(0.4)

@@ -231,7 +231,10 @@ Deno.test("Client.acquire rounds times up to whole milliseconds", async () => {
   const request = server.take("acquire");
   deepEqual([request.wait, request.ttl, request.maxHold], [1, 3_334, 5_001]);
   server.grant(request);
-  ok((await acquiring).held);
+  const lock = await acquiring;
+  void lock.renew(99.5);
+  equal(server.take("renew").ttl, 100);
+  ok(lock.remaining() < 100);
 });
 
 Deno.test("[P-35] a wait is not taken from maxHold", async () => {
@@ -257,6 +260,31 @@ Deno.test("[P-35] a slow renewal is not taken from maxHold", async () => {
   server.say({ id: server.take("renew").id, ok: true, lock: lock.id, expires: EXPIRES, expiresIn: 13_000 });
   await settle();
   equal(lock.remaining(), 11_500);
+});
+
+Deno.test("[P-35] a slow renewal is not taken from the maxHold of a lock that has waited", async () => {
+  const { client, server, clock } = await openClient();
+  const acquiring = client.acquire("a", { ttl: 30_000, maxHold: 30_000 });
+  const request = server.take("acquire");
+  const answer = async (expiresIn: number) => {
+    await settle();
+    server.say({ id: server.take("renew").id, ok: true, lock: request.id, expires: EXPIRES, expiresIn });
+    await settle();
+  };
+  await clock.advance(60_000);
+  server.grant(request);
+  await answer(30_000);
+  await clock.advance(22_000);
+  await answer(8_000);
+  equal((await acquiring).remaining(), 6_500);
+});
+
+Deno.test("[P-43] Lock believes a renewal that says that less of its maxHold is left than it has counted", async () => {
+  const { server, lock } = await openLock("a", { maxHold: 30_000 });
+  const renewing = lock.renew();
+  server.say({ id: server.take("renew").id, ok: true, lock: lock.id, expires: EXPIRES, expiresIn: 4_000 });
+  await renewing;
+  equal(lock.remaining(), 2_500);
 });
 
 Deno.test("Client.acquire is rejected when the grant ran out on its way", async () => {
