@@ -139,7 +139,7 @@ export class ModelMoves extends ModelState {
       this.effects.push(`!${one.wish.session}${one.wish.id}${reason}`);
       this.remove(one);
     }
-    for (const name of lost.flatMap(({ names }) => names)) this.settle(name);
+    for (const name of new Set(lost.flatMap(({ names }) => names))) this.settle(name);
   }
 
   /** A request that is being admitted does not get one of its names: it waits again, or ends. */

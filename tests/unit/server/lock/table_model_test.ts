@@ -240,3 +240,25 @@ Deno.test("[I-9] [P-22] [P-23] [P-24] [P-25] [P-27] [P-32] [P-33] [P-34] [P-38] 
     ok((said[word] ?? 0) > RUNS / 20, `the commands lead to something: ${word} ${said[word]} times`);
   }
 });
+
+Deno.test("LockTable asks once more for a waiter, not once for each lock that was lost with a name", () => {
+  const { pair } = new Run();
+  const wish = {
+    session: "a",
+    mode: "NL",
+    wait: 0,
+    owner: undefined,
+    ttl: undefined,
+    maxHold: undefined,
+    yields: false,
+  } as const;
+  for (const id of [1, 2]) pair.acquire({ ...wish, id, names: ["y"] });
+  pair.world.outside.set("z", "EX");
+  pair.world.delayed.add("y");
+  pair.acquire({ ...wish, id: 3, names: ["y", "z"], mode: "CW", wait: Infinity });
+  pair.step("lose y", (bench, model) => {
+    bench.table.lose("y", "store", bench.now);
+    model.lose("y");
+  });
+  equal(pair.bench.claims.pending.length, pair.model.orphans.length);
+});
