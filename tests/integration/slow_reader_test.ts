@@ -67,7 +67,7 @@ function memoryOf(pid: number): number {
   return Number(kilobytes) * 1_024;
 }
 
-Deno.test("[P-60] thousands of tiny frames that wait for their turn take no more memory than their bytes", async () => {
+Deno.test("[P-60] thousands of tiny frames that wait for their turn do not fill the memory", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   await using polite = await connect(daemon.url);
@@ -83,7 +83,7 @@ Deno.test("[P-60] thousands of tiny frames that wait for their turn take no more
   const burst = Uint8Array.from({ length: 10_000 * empty.length }, (_, at) => empty[at % empty.length]!);
   const before = memoryOf(daemon.pid);
   await Promise.all(peers.map((peer) => peer.write(burst)));
-  await Promise.all(peers.map((peer) => peer.hear()));
+  for (const peer of peers) equal((await peer.hear())?.opcode, OPCODE.text);
   await polite.who("a");
   // 18 MB were sent; an object for each frame would be 1 GB.
   const grownBy = memoryOf(daemon.pid) - before;
@@ -111,7 +111,11 @@ Deno.test("[P-60] thousands of tiny lines that wait for their turn do not fill t
   const burst = ENCODER.encode(`${" ".repeat(61_439)}\n${"abc\n".repeat(16_384)}`);
   await Promise.all(peers.map((peer) => writeAll(peer, burst)));
   for (const peer of peers) {
-    for (let bytes = 0; bytes < 1_000;) bytes += await peer.read(new Uint8Array(4_096)) ?? Infinity;
+    for (let bytes = 0; bytes < 1_000;) {
+      const count = await peer.read(new Uint8Array(4_096));
+      ok(count !== null, "its lines are answered");
+      bytes += count;
+    }
   }
   ok(await polite.tryAcquire("a"));
 });
