@@ -205,9 +205,10 @@ export interface Lock extends AsyncDisposable {
   convert(mode: ModeName, options?: ConvertOptions): Promise<void>;
   /**
    * Renews the lock for `ttl` milliseconds. Default: the previous ttl. Needed only with `renew: false`, or to
-   * change the ttl.
+   * change the ttl. A fraction is rounded up, as in all times that are sent.
    *
    * @throws {LockLostError} when the lock has ended: a lost lock is never acquired again.
+   * @throws {LockError} with the code `STORE_UNAVAILABLE`: then the shorter of the two ttls counts.
    */
   renew(ttl?: number): Promise<void>;
   /**
