@@ -431,10 +431,10 @@ class Lock:
         self._why: Optional[str] = None  # it was lost
         self._is_releasing = self._is_released = False
         self._ttl: float = options.get("ttl") or math.inf
-        max_hold = options.get("max_hold") or math.inf
+        self._max_hold: float = options.get("max_hold") or math.inf
         # After a wait it is unknown how long the grant was on its way: a renewal will tell what is left.
-        self._is_late = _now() - sent > min(self._ttl / 3, max_hold / 100)
-        self._until = _end_of(_now() if self._is_late else sent, min(self._ttl, max_hold))
+        self._is_late = _now() - sent > min(self._ttl / 3, self._max_hold / 100)
+        self._until = _end_of(_now() if self._is_late else sent, min(self._ttl, self._max_hold))
         self._renew_at = sent + self._ttl / 3
         self._last_change = 0
         session.keep(self._id, self)
@@ -572,10 +572,11 @@ class Lock:
                 self._ttl = ttl
             # An answer from before the last change of `ttl` says nothing any more.
             if request.id >= self._last_change and "expiresIn" in answer:
-                left = min(self._ttl, answer["expiresIn"] / 1000)
+                life = min(self._ttl, self._max_hold)
+                left = _end_of(0, life, min(life, answer["expiresIn"] / 1000))
                 # That counts from some moment since `sent`. Within those bounds the known end stays.
                 known = -math.inf if self._is_late else self._until
-                self._until = max(_end_of(sent, left), min(known, _end_of(_now(), left)))
+                self._until = max(sent + left, min(known, _now() + left))
                 self._is_late = False
                 self._renew_at = sent + self._ttl / 3
                 self._session.due = 0
@@ -1272,9 +1273,12 @@ def _now() -> float:
     return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
-def _end_of(since: float, life: float) -> float:
-    """Cuts a life short: two clocks may differ by 2 % of it, and the holder has 3 %, at most 1 s, to stop."""
-    return math.inf if life == math.inf else since + life * 0.98 - min(life * 0.03, 1.0)
+def _end_of(since: float, life: float, left: Optional[float] = None) -> float:
+    """
+    Cuts a life short, or what is `left` of it: two clocks may differ by 2 % of that, and the holder has 3 %
+    of the whole life, at most 1 s, to stop.
+    """
+    return since + (life if left is None else left) * 0.98 - min(life * 0.03, 1.0)
 
 
 def _backoff(attempt: int) -> float:

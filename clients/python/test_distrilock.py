@@ -876,14 +876,25 @@ class ClockTest(unittest.TestCase):
             self.assertTrue(lock.release())
 
     def test_slow_renewal_is_not_taken_from_max_hold(self) -> None:
-        now, delays = distrilock._now, [0]
-        with mock.patch.object(distrilock, "_now", lambda: now() + sum(delays)):
+        now, delays = distrilock._now(), [0]
+        with mock.patch.object(distrilock, "_now", lambda: now + sum(delays)):
             with FakeServer({}) as server, distrilock.connect(server.url) as client:
                 lock = client.acquire("a", max_hold=600)
                 # Its answer says that 2 s are left.
                 server.before["renew"] = lambda: delays.append(500)
                 lock.renew()
                 lock.check()
+
+    def test_time_to_stop_does_not_shrink_as_max_hold_runs_out(self) -> None:
+        now, delays = distrilock._now(), [0.0]
+        with mock.patch.object(distrilock, "_now", lambda: now + sum(delays)):
+            with FakeServer({}) as server, distrilock.connect(server.url) as client:
+                lock = client.acquire("a", ttl=30, max_hold=600)
+                # Its answer says that 2 s are left, of which a ttl of 30 s leaves 0.9 s to stop.
+                lock.renew()
+                lock.check()
+                delays.append(1.1)
+                self.assertFalse(lock.held)
 
     def test_wait_is_not_taken_from_max_hold(self) -> None:
         with FakeServer({}) as server, distrilock.connect(server.url) as client:
