@@ -2,6 +2,7 @@
 import { equal, match, ok } from "node:assert/strict";
 import { type LogFields, SILENT_LOG } from "../../server/base/log.ts";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
+import { within } from "../support/eventually.ts";
 import { rawHttp, UPGRADE } from "../support/raw_http.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
 
@@ -104,6 +105,21 @@ Deno.test("[L-12] the request for the original's WebSocket says who asks, in a h
     ...UPGRADE,
   ]);
   equal(url.status, 401);
+});
+
+Deno.test("[L-12] [P-84] the original's WebSocket ends with its access key, though it has asked nothing", async () => {
+  using directory = temporaryDirectory();
+  using files = temporaryDirectory();
+  const path = `${files.path}/access-keys`;
+  writeAccessKeys(path, { alice: "acquire:a*" });
+  await using daemon = await startDaemon(directory.path, ["--access-keys", path]);
+  const protocols = ["distrilock", `bearer.${testAccessKey("alice")}`];
+  const idle = new WebSocket(`ws://127.0.0.1:${daemon.httpPort}/distrilock`, protocols);
+  const closed = new Promise<CloseEvent>((resolve) => idle.onclose = resolve);
+  await new Promise((resolve) => idle.onopen = resolve);
+  writeAccessKeys(path, { bob: "acquire:b*" });
+  await daemon.daemon.reloads.get("access-keys")?.();
+  equal((await within("the end", closed)).wasClean, true);
 });
 
 Deno.test("[P-85] an allowed page may ask, also by a preflight, and sees answers that refuse", async () => {

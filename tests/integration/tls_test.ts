@@ -1,6 +1,7 @@
 // TLS on both ports, and certificates that are replaced while connections live.
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { once } from "node:events";
+import { connect as connectTcp } from "node:net";
 import { Duplex } from "node:stream";
 import { connect as connectTls } from "node:tls";
 import { connect } from "../../client/connect.ts";
@@ -404,6 +405,34 @@ Deno.test({
       await within("the daemon hangs up", down);
       secure.close();
       await up;
+    }
+  },
+});
+
+Deno.test({
+  name: "a reset below TLS ends the session, and its lock is free, on both ports",
+  ignore,
+  async fn() {
+    await using daemon = await startTlsDaemon(["--heartbeat", "1h"]);
+    await using next = await connect(daemon.url, { ca: daemon.ca });
+    for (const port of [daemon.tcpPort, daemon.httpPort]) {
+      const plain = connectTcp(port, "127.0.0.1");
+      const wired = new Duplex({ read() {}, write: (bytes, _encoding, done) => plain.write(bytes, done) });
+      plain.on("data", (bytes) => wired.push(bytes));
+      const secure = connectTls({ socket: wired, ca: daemon.ca, servername: "localhost" });
+      const lines = [HELLO, { id: 2, op: "acquire", name: "a" }].map((one) => `${JSON.stringify(one)}\n`);
+      if (port === daemon.tcpPort) secure.write(lines.join(""));
+      else {
+        secure.write(["GET /v1/ws HTTP/1.1", "Host: localhost", ...UPGRADE, "", ""].join("\r\n"));
+        await once(secure, "data");
+        for (const line of lines) {
+          secure.write(webSocketBytes({ opcode: OPCODE.text, payload: new TextEncoder().encode(line) }));
+        }
+      }
+      await eventually("it is held", async () => (await next.who("a")).held.length === 1);
+      await once(plain.resetAndDestroy(), "close");
+      await (await within("the lock", next.acquire("a"))).release();
+      secure.destroy();
     }
   },
 });
