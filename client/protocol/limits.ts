@@ -35,6 +35,9 @@ export const LIST_NAMES_DEFAULT = 100;
 /** Most entries in a `blockedBy`. */
 export const BLOCKED_BY_MAX = 8;
 
+/** Most entries in the `cycle` of a `DEADLOCK`. */
+export const CYCLE_PARTIES_MAX = 100;
+
 /** Most holders, and most waiters, in the answer to a who. */
 export const WHO_PARTIES_MAX = 500;
 

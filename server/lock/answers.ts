@@ -6,7 +6,12 @@
  * @module
  */
 import type { Fault } from "../../client/protocol/codes.ts";
-import { BLOCKED_BY_MAX, EXPLAIN_PARTIES_MAX, LIST_PAGE_PARTIES_MAX } from "../../client/protocol/limits.ts";
+import {
+  BLOCKED_BY_MAX,
+  CYCLE_PARTIES_MAX,
+  EXPLAIN_PARTIES_MAX,
+  LIST_PAGE_PARTIES_MAX,
+} from "../../client/protocol/limits.ts";
 import type {
   CycleParty,
   ExplainedHolder,
@@ -128,8 +133,8 @@ export class Answers {
         `${subject}: more than ${SEARCHED_MAX} locks and waits are before it, too many to rule out a deadlock`;
       return this.#emit({ ...refused, code: "LIMIT", message });
     }
-    const cycle = describeCycle(steps, this.#epochMs());
-    const message = `${subject}: it would wait for itself, in a circle of ${cycle.length}`;
+    const cycle = describeCycle(steps.slice(0, CYCLE_PARTIES_MAX), this.#epochMs());
+    const message = `${subject}: it would wait for itself, in a circle of ${steps.length}`;
     this.#emit({ ...refused, code: "DEADLOCK", message, cycle });
   }
 
@@ -313,16 +318,17 @@ export function pathHolders(
   name: string,
   { most, epochMs }: { readonly most: number; readonly epochMs: number },
 ): Party[] {
-  const found = new Map<LockRequest, Party>();
+  const found: Party[] = [];
+  const seen = new Set<LockRequest>();
   for (const meeting of meetingPoints(name)) {
     for (const { request, orphan } of resources.get(meeting)?.held ?? []) {
-      if (request.state !== "held" || orphan || found.has(request)) continue;
+      if (request.state !== "held" || orphan || seen.has(request)) continue;
+      seen.add(request);
       const place = request.places.find(({ resource }) => isRelated(resource.name, name));
-      if (place) found.set(request, partyOf(place, epochMs));
-      if (found.size === most) return [...found.values()];
+      if (place && found.push(partyOf(place, epochMs)) === most) return found;
     }
   }
-  return [...found.values()];
+  return found;
 }
 
 /** Leaves out what is there already: a lock of several names may be met at each of them. */
@@ -508,23 +514,71 @@ export function isToYield(holder: Place, waiter: Place | undefined, mode: Mode):
   return !isBelow(name) || !waiter || pathAt(wanted, name) !== pathAt(waiter.request.wanted, name);
 }
 
+/** From so many locks of a name on whose holders want to know who waits, they are told in turns. */
+export const MANY_HOLDERS = 100;
+
+/** The holders who are still to be told who waits for their locks. */
+export class UntoldHolders {
+  readonly #names = new Set<Resource>();
+  readonly #sessions = new Set<SessionId>();
+
+  get isEmpty(): boolean {
+    return this.#names.size + this.#sessions.size === 0;
+  }
+
+  /** Returns the holders to tell now that `waiter` waits in `mode`. A crowd is kept for {@link take}. */
+  toTell(waiter: Place, mode: Mode): Place[] {
+    const { yielding } = waiter.resource;
+    if (!yielding) return [];
+    if (yielding.size < MANY_HOLDERS) return [...yielding].filter((one) => isToYield(one, waiter, mode));
+    this.#names.add(waiter.resource);
+    return [];
+  }
+
+  /** Takes out the sessions to tell of {@link locksToYield}, as far as the caller reads. */
+  *take(): Generator<SessionId> {
+    if (this.#sessions.size === 0) {
+      for (const { yielding = [] } of this.#names) {
+        for (const { request } of yielding) this.#sessions.add(request.session.id);
+      }
+      this.#names.clear();
+    }
+    for (const id of this.#sessions) {
+      this.#sessions.delete(id);
+      yield id;
+    }
+  }
+}
+
 /**
  * Yields the locks of a session whose holder is to be told that somebody waits, each with its first waiter.
  */
 export function* locksToYield(
   session: SessionLocks | undefined,
 ): Generator<readonly [holder: Place, waiter: Place]> {
-  for (const { wanted, places } of session?.requests.values() ?? []) {
-    if (!wanted.yieldNotice) continue;
+  // A search may pass thousands of waiters, so equal locks share one. It may find their own conversion.
+  const firstTwo = new Map<string, Place[]>();
+  for (const { wanted, places, state } of session?.requests.values() ?? []) {
+    if (!wanted.yieldNotice || state !== "held") continue;
     for (const holder of places) {
-      const { conversions, convertingModes, queue } = holder.resource;
-      // Thousands may wait that do not conflict with the lock.
-      const conflicting = CONFLICTS[holder.mode];
-      const converting = (conflicting & convertingModes) === 0 ? [] : conversions;
-      const waiter = converting.values().find(({ place, mode }) => isToYield(holder, place, mode))?.place ??
-        queue?.inOrder(conflicting).find((place) => isToYield(holder, place, place.mode));
+      const { name } = holder.resource;
+      const key = `${holder.mode} ${name} ${pathAt(wanted, name)}`;
+      const waiters = firstTwo.getOrInsertComputed(key, () => waitersFor(holder).take(2).toArray());
+      const waiter = waiters.find((place) => place !== holder);
       if (waiter) yield [holder, waiter];
     }
+  }
+}
+
+/** Yields the places that wait for the mode of a held one: first those of conversions, also its own. */
+function* waitersFor(holder: Place): Generator<Place> {
+  const { conversions, convertingModes, queue } = holder.resource;
+  const conflicting = CONFLICTS[holder.mode];
+  if (conflicting & convertingModes) {
+    for (const { place, mode } of conversions) if (conflicting & MODE_BIT[mode]) yield place;
+  }
+  for (const place of queue?.inOrder(conflicting) ?? []) {
+    if (isToYield(holder, place, place.mode)) yield place;
   }
 }
 
@@ -549,6 +603,7 @@ export function explain(name: string, options: ExplanationOptions): ExplainedNam
   const names = new Set([name, ...meetingPoints(name).filter(isUsed)]);
   const explained: ExplainedName[] = [];
   let parties = 0;
+  const followed = new Set<SessionLocks | string>();
   // The loop includes names that are added during it.
   for (const each of names) {
     const found = resourcesOf(resources, each);
@@ -557,15 +612,12 @@ export function explain(name: string, options: ExplanationOptions): ExplainedNam
     explained.push({ ...state, outside: mode, ...(holder ? { outsideHolder: holder } : {}) });
     parties += state.held.length + state.waiting.length;
     if (explained.length === namesMax || parties >= LIST_PAGE_PARTIES_MAX) break;
-    for (const next of namesBehind(found)) names.add(next);
+    for (const next of namesBehind(found, followed)) names.add(next);
   }
   return explained;
 }
 
 function explainHolders(found: readonly Resource[], state: NameState): Omit<ExplainedName, "outside"> {
-  const converting = new Map(
-    found.flatMap(({ conversions }) => [...conversions].map((conversion) => [conversion.place, conversion])),
-  );
   const holders = first(heldPlaces(found));
   const waiters = first(undecided(found));
   const blockers = (waiter: Place) => {
@@ -576,7 +628,7 @@ function explainHolders(found: readonly Resource[], state: NameState): Omit<Expl
   return {
     ...state,
     held: state.held.map((party, index): ExplainedHolder => {
-      const conversion = converting.get(holders[index] as Place);
+      const conversion = holders[index]?.request.conversion;
       return conversion ? { ...party, blockedBy: refs(blockersOf(conversion)) } : party;
     }),
     waiting: state.waiting.map((party, index): ExplainedWaiter => {
@@ -615,13 +667,17 @@ function refs(places: Iterable<Place>): PartyRef[] {
 /**
  * Returns the other names that the holders of a name wait for: by the same owner, or, since most programs
  * name none, by the same session without one. Also those of waiters that nobody blocks at this one.
+ * `followed` has the owners and sessions whose waits are known already: each may have thousands.
  */
-function* namesBehind(found: readonly Resource[]): Generator<string> {
+function* namesBehind(found: readonly Resource[], followed: Set<SessionLocks | string>): Generator<string> {
   for (const waiter of first(undecided(found))) if (isFreeHere(waiter)) yield* namesOf(waiter.request);
-  const sessions = new Set<SessionLocks>();
+  const sessions: SessionLocks[] = [];
   for (const { request } of first(heldPlaces(found))) {
     const { session, wanted: { owner } } = request;
-    if (owner === undefined) sessions.add(session);
+    const actor = owner === undefined ? session : `${session.id} ${owner}`;
+    if (followed.has(actor)) continue;
+    followed.add(actor);
+    if (owner === undefined) sessions.push(session);
     else for (const waiter of waitsOf(request)) yield* namesOf(waiter);
   }
   for (const { waiting, requests } of sessions) {

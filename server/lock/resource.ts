@@ -32,8 +32,8 @@ export class Resource {
   conversions = NO_CONVERSIONS;
   /** The set of their new modes. */
   convertingModes = 0;
-  /** The number of holders that want to be told of waiters. */
-  yieldNotices = 0;
+  /** The held places whose holders want to be told of waiters; created for the first one. */
+  yielding: Set<Place> | undefined = undefined;
   /** The waiters; created for the first one, since most names never have any. */
   queue: WaitQueue | undefined = undefined;
   readonly #counts: Record<Mode, number> = { NL: 0, CR: 0, CW: 0, PR: 0, PW: 0, EX: 0 };
@@ -150,14 +150,14 @@ export class Resource {
   /** Reserves the mode of a place. */
   hold(place: Place): void {
     this.held.push(place);
-    if (place.request.wanted.yieldNotice) this.yieldNotices++;
+    if (place.request.wanted.yieldNotice) (this.yielding ??= new Set()).add(place);
     this.#count(place);
   }
 
   /** Removes the reservation of a place. */
   drop(place: Place): void {
     this.held.remove(place);
-    if (place.request.wanted.yieldNotice) this.yieldNotices--;
+    this.yielding?.delete(place);
     this.#discount(place);
   }
 

@@ -29,6 +29,7 @@ import {
   refuseWait,
   refuseWaits,
   renewed,
+  UntoldHolders,
 } from "./answers.ts";
 import { type Admission, type Claims, TRY_ADMISSION_MS } from "./claims.ts";
 import type {
@@ -96,8 +97,6 @@ const ARRIVALS_MAX = 2 ** 36;
 /** How many waits may have the same arrival, since they began at different daemons. */
 const EQUALS_MAX = 2 ** 10;
 const NOTHING: Refused = { modes: 0 };
-/** From so many locks of a name on whose holders want to know who waits, they are told in turns. */
-const MANY_HOLDERS = 100;
 /** When at least this many names end at once, their claims are released in steps. */
 const MANY_NAMES = 256;
 /** When at least this many conversions, and waits for several names, are at a name, it is searched rarely. */
@@ -124,8 +123,7 @@ export class LockTable {
   /** Waits of continued sessions that may close a circle. */
   readonly #unchecked = new Set<LockRequest>();
   readonly #nextCheck: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#checkMore(now) };
-  /** Sessions that are still to be told who waits for their locks. */
-  readonly #untold = new Set<SessionId>();
+  readonly #untold = new UntoldHolders();
   readonly #nextTold: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#tellMore(now) };
   /** The number of names that each account uses. */
   readonly #shares: Shares;
@@ -258,24 +256,18 @@ export class LockTable {
   }
 
   #checkMore(now: number): void {
-    for (const request of this.#some(this.#unchecked, this.#nextCheck, now)) {
+    for (const request of this.#unchecked) {
+      this.#unchecked.delete(request);
       const cycle = request.state === "waiting" ? findCycle(request) : undefined;
-      if (!cycle) continue;
-      this.#answers.deadlocked(request, cycle);
-      this.#answers.gaveUp(request);
-      this.#end(request, "died");
-      for (const { resource } of request.places) this.#resettle(resource, now);
-    }
-  }
-
-  /** Takes entries out of `rest` until this turn has taken long; `task` goes on with the others. */
-  *#some<T>(rest: Set<T>, task: Task, now: number): Generator<T> {
-    for (const each of rest) {
-      rest.delete(each);
-      yield each;
+      if (cycle) {
+        this.#answers.deadlocked(request, cycle);
+        this.#answers.gaveUp(request);
+        this.#end(request, "died");
+        for (const { resource } of request.places) this.#resettle(resource, now);
+      }
       if (this.#timers.isLate(now)) break;
     }
-    if (rest.size > 0) this.#timers.set(task, now);
+    if (this.#unchecked.size > 0) this.#timers.set(this.#nextCheck, now);
   }
 
   /** Emits a `yield` for each lock of a session whose holder is to be told that others wait for it. */
@@ -717,22 +709,21 @@ export class LockTable {
 
   /** Tells the holders that asked for it that `waiter` waits for their locks, in `mode`. */
   #askToYield(waiter: Place, mode: Mode, now: number): void {
-    const { held, yieldNotices } = waiter.resource;
-    if (yieldNotices === 0) return;
-    if (yieldNotices >= MANY_HOLDERS) {
-      for (const { request: { session } } of held) this.#untold.add(session.id);
-      return this.#timers.set(this.#nextTold, now);
-    }
-    for (const holder of held) if (isToYield(holder, waiter, mode)) this.#answers.yieldTo(holder, waiter);
+    for (const holder of this.#untold.toTell(waiter, mode)) this.#answers.yieldTo(holder, waiter);
+    if (!this.#untold.isEmpty) this.#timers.set(this.#nextTold, now);
   }
 
   #tellMore(now: number): void {
-    for (const id of this.#some(this.#untold, this.#nextTold, now)) this.tellOfWaiters(id);
+    for (const id of this.#untold.take()) {
+      this.tellOfWaiters(id);
+      if (this.#timers.isLate(now)) break;
+    }
+    if (!this.#untold.isEmpty) this.#timers.set(this.#nextTold, now);
   }
 
   /** Tells the holders that want to know it that a request at another daemon waits for a name in `mode`. */
   awaited(name: string, mode: Mode, now: number): void {
-    for (const holder of this.resources.get(name)?.held ?? []) {
+    for (const holder of this.resources.get(name)?.yielding ?? []) {
       if (isToYield(holder, undefined, mode)) this.#answers.yieldToOutside(holder, mode, now);
     }
   }

@@ -397,11 +397,18 @@ export class Watches {
       if (!this.#hasCaughtUp(session)) continue;
       this.#unaware.delete(session);
       this.#options.tellOfWaiters(session);
+      if (this.#goesOnLater()) break;
     }
     for (const [session, yields] of this.#yields) {
       if (!this.#hasCaughtUp(session)) continue;
-      this.#yields.delete(session);
-      for (const effect of yields.values()) tell(effect);
+      for (const [lock, effect] of yields) {
+        yields.delete(lock);
+        tell(effect);
+        if (this.#isSlow(session)) break;
+      }
+      if (yields.size === 0) this.#yields.delete(session);
+      else this.#catchUpLater(session);
+      if (this.#goesOnLater()) break;
     }
     for (const watch of this.#behind) {
       const { watcher: { session }, id } = watch;
@@ -413,6 +420,13 @@ export class Watches {
       this.#follow(watch);
       tell({ type: "resync", session, watch: id, seq: ++watch.seq });
     }
+  }
+
+  /** Whether this turn has taken long: then {@link #resync} is due again. A session may have many locks. */
+  #goesOnLater(): boolean {
+    const isLate = this.#options.timers.isLate(this.#nowMs);
+    if (isLate) this.#catchUpMs = this.#nowMs;
+    return isLate;
   }
 
   /** Whether a session has read enough; if not, it is checked again later. */

@@ -124,6 +124,22 @@ export class LockBench {
     this.table.watch((happening) => this.happenings.push(happening));
   }
 
+  /** Returns how often `work` looks at locks, waits and conversions: a measure of its time. */
+  countLooks(work: () => void): number {
+    let looks = 0;
+    for (const { requests, conversions } of this.table.sessions.values()) {
+      for (const one of [...requests.values().flatMap(({ places }) => places), ...conversions.values()]) {
+        for (const [key, value] of Object.entries(one)) {
+          if (key === "mode" || key === "resource") {
+            Object.defineProperty(one, key, { get: () => (looks++, value) });
+          }
+        }
+      }
+    }
+    work();
+    return looks;
+  }
+
   open(...sessions: string[]): void {
     for (const session of sessions) this.table.openSession(session as SessionId, { name: session });
   }

@@ -35,9 +35,9 @@ import {
   Answers,
   describeWish,
   explain,
-  isToYield,
   locksToYield,
   type LockTableLimits,
+  MANY_HOLDERS,
   nameState,
   partyOf,
   pathHolders,
@@ -46,6 +46,7 @@ import {
   refuseRepeat,
   refuseValue,
   renewed,
+  UntoldHolders,
 } from "../../lock/answers.ts";
 import type {
   Acquire,
@@ -212,6 +213,7 @@ export class EtcdStore implements Store {
   /** Makes effects from the mirror's data; the last one is in `#said`. */
   readonly #answers: Answers;
   #said: Effect | undefined;
+  readonly #untold = new UntoldHolders();
   /** Called when watches have missed events. */
   #onMissed: (() => void) | undefined;
   #lockCount = 0;
@@ -1828,20 +1830,28 @@ export class EtcdStore implements Store {
 
   /** Tells holders at this daemon that asked for it that others wait for their locks. */
   #tellHolders(waiter: Place, mode: Place["mode"]): void {
-    const { resource } = waiter;
-    if (resource.yieldNotices === 0) return;
-    for (const holder of resource.held) {
-      if (!isToYield(holder, waiter, mode) || !this.#localOf(holder.request)) continue;
-      this.#answers.yieldTo(holder, waiter);
-      this.#emit(this.#said as Effect);
+    for (const holder of this.#untold.toTell(waiter, mode)) this.#tellHolder(holder, waiter);
+  }
+
+  /** Tells the next sessions of a crowd of holders: as many as have a hundred locks. */
+  #tellMore(): void {
+    let locks = 0;
+    for (const id of this.#untold.take()) {
+      const session = this.#sessions.all.get(id);
+      if (!session) continue;
+      this.tellOfWaiters(id);
+      if ((locks += session.requests.size) >= MANY_HOLDERS) return;
     }
   }
 
   tellOfWaiters(id: SessionId): void {
-    for (const [holder, waiter] of locksToYield(this.#mirror.sessions.get(id)?.locks)) {
-      this.#answers.yieldTo(holder, waiter);
-      this.#emit(this.#said as Effect);
-    }
+    for (const pair of locksToYield(this.#mirror.sessions.get(id)?.locks)) this.#tellHolder(...pair);
+  }
+
+  #tellHolder(holder: Place, waiter: Place): void {
+    if (!this.#localOf(holder.request)) return;
+    this.#answers.yieldTo(holder, waiter);
+    this.#emit(this.#said as Effect);
   }
 
   /** Returns the local request for one in the mirror; undefined when another daemon has its session. */
@@ -1947,11 +1957,13 @@ export class EtcdStore implements Store {
   }
 
   get nextDueMs(): number {
+    if (!this.#untold.isEmpty) return 0;
     return Math.min(this.#sessions.nextDueMs, this.#deadlines.nextMs());
   }
 
   tick(now: number): void {
     this.#sessions.tick(now);
+    this.#tellMore();
     for (let due = this.#deadlines.takeDue(now); due; due = this.#deadlines.takeDue(now)) {
       if (due instanceof LockRequest || due instanceof Conversion) {
         void this.#work.run(this.#deleteOverdue(due));

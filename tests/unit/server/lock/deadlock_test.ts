@@ -8,8 +8,9 @@ import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { EXPLAIN_NAMES_MAX, EXPLAIN_PARTIES_MAX } from "../../../../client/protocol/limits.ts";
 import type { ExplainedName, Party } from "../../../../client/protocol/messages.ts";
 import type { Mode } from "../../../../client/protocol/modes.ts";
-import { explain } from "../../../../server/lock/answers.ts";
+import { explain, pathHolders } from "../../../../server/lock/answers.ts";
 import type { Effect } from "../../../../server/lock/commands.ts";
+import { namesOfPaths } from "../../../../server/lock/paths.ts";
 import { LockBench } from "../../../support/lock_bench.ts";
 import { play } from "../../../support/lock_scenario.ts";
 
@@ -288,7 +289,7 @@ function refusedOf(most: number): Extract<Effect, { type: "refused" }> {
 }
 
 Deno.test("[P-33] a circle is looked for among 20,000 locks and waits, and a wait behind more is refused by LIMIT", () => {
-  equal(refusedOf(6_500).cycle?.length, 6_500);
+  match(refusedOf(6_500).message, /in a circle of 6500$/);
   const { code, message, cycle } = refusedOf(20_000);
   deepEqual([code, cycle], ["LIMIT", undefined]);
   match(message, /more than 20000 locks and waits are before it/);
@@ -357,6 +358,40 @@ function inWords({ name, held, waiting }: ExplainedName): string[] {
     ),
   ];
 }
+
+Deno.test("[P-57] [P-86] explain follows the waits of an owner once, however many locks it has", () => {
+  const bench = new LockBench();
+  bench.open("a", "b");
+  bench.acquire("b", 1, "EX", { name: "y" });
+  for (let id = 1; id <= 100; id++) bench.acquire("a", id, "PR", { owner: "o" });
+  for (let id = 101; id <= 1_100; id++) bench.acquire("a", id, "PR", { name: "y", owner: "o" });
+  const looks = bench.countLooks(() => deepEqual(explained(bench, "x").map(({ name }) => name), ["x", "y"]));
+  ok(looks < 10_000, `${looks}`);
+});
+
+Deno.test("[P-86] the holders of paths beside a name are looked at once, however deep these are", () => {
+  const bench = new LockBench();
+  bench.open("a");
+  const directory = "x/".repeat(20);
+  const paths = [`${directory}one`];
+  for (let id = 1; id <= 100; id++) bench.acquire("a", id, "PR", { names: namesOfPaths(paths), paths });
+  const looks = bench.countLooks(() => {
+    deepEqual(pathHolders(bench.table.resources, `${directory}two`, { most: 10, epochMs: 0 }), []);
+  });
+  equal(looks, 100 * namesOfPaths(paths).length);
+});
+
+Deno.test("[P-33] of a long circle the first 100 are told, and its length", () => {
+  const bench = new LockBench();
+  bench.open("a");
+  for (let id = 1; id <= 150; id++) bench.acquire("a", id, "EX", { name: `x${id}`, owner: `o${id}` });
+  for (let id = 1; id <= 150; id++) {
+    bench.acquire("a", 150 + id, "EX", { name: `x${id % 150 + 1}`, owner: `o${id}` });
+  }
+  const refused = bench.effects.at(-1);
+  ok(refused?.type === "refused" && refused.message.endsWith("in a circle of 150"));
+  deepEqual([refused.cycle?.length, refused.cycle?.[0]?.owner], [100, "o150"]);
+});
 
 Deno.test("[P-57] explain tells holders and waiters of a name, and for whom each waits there", () => {
   const bench = new LockBench();

@@ -4,9 +4,12 @@
  * @module
  */
 import { deepEqual, equal, match, ok } from "node:assert/strict";
+import type { Mode } from "../../../../client/protocol/modes.ts";
 import { nameState } from "../../../../server/lock/answers.ts";
 import { TRY_ADMISSION_MS } from "../../../../server/lock/claims.ts";
-import { LockBench } from "../../../support/lock_bench.ts";
+import type { SessionId } from "../../../../server/lock/commands.ts";
+import { namesOfPaths } from "../../../../server/lock/paths.ts";
+import { type BenchWish, LockBench } from "../../../support/lock_bench.ts";
 import { play, playOn, takeHappenings } from "../../../support/lock_scenario.ts";
 
 Deno.test("[P-23] LockTable grants in the order of arrival", () => {
@@ -718,6 +721,50 @@ Deno.test("[P-53] a crowd of holders is told in turns, so that no wait stops the
     effect.type === "yield" && `${effect.session} ${effect.by.session}`
   );
   deepEqual(told, sessions.flatMap((session) => [`${session} late`, `${session} late`]));
+});
+
+Deno.test("[P-53] [P-86] the search for whom to tell of grows with the locks and the waits, not with their product", () => {
+  const COUNT = 200;
+  const path = { names: namesOfPaths(["x"]), paths: ["x"] };
+  const many = (bench: LockBench, session: string, mode: Mode, wish: BenchWish = {}) => {
+    for (let id = 1; id <= COUNT; id++) bench.acquire(session, id, mode, wish);
+  };
+  const crowds: Record<string, (bench: LockBench) => void> = {
+    "its own waits": (bench) => {
+      bench.acquire("b", 1, "EX");
+      many(bench, "a", "EX", { yieldNotice: true });
+    },
+    "conversions that it does not block": (bench) => {
+      bench.acquire("c", 1, "CW");
+      many(bench, "a", "CR", { yieldNotice: true });
+      many(bench, "b", "NL");
+      for (let id = 1; id <= COUNT; id++) bench.convert("b", id, id < COUNT ? "PR" : "EX", { request: -id });
+    },
+    "waits for its own path": (bench) => {
+      many(bench, "a", "PR", { ...path, yieldNotice: true });
+      many(bench, "b", "EX", path);
+    },
+  };
+  for (const [what, crowd] of Object.entries(crowds)) {
+    const bench = new LockBench();
+    bench.open("a", "b", "c");
+    crowd(bench);
+    const looks = bench.countLooks(() => bench.table.tellOfWaiters("a" as SessionId));
+    ok(looks < 30 * COUNT, `${what}: ${looks}`);
+  }
+});
+
+Deno.test("[P-53] of two equal locks, the one that is being converted is not told of itself", () => {
+  const bench = new LockBench();
+  bench.open("a", "b");
+  bench.acquire("b", 1, "PR");
+  for (const id of [1, 2]) bench.acquire("a", id, "CR", { yieldNotice: true });
+  bench.convert("a", 1, "EX", { request: 3 });
+  bench.acquire("b", 2, "EX");
+  bench.effects = [];
+  bench.table.tellOfWaiters("a" as SessionId);
+  const told = bench.effects.map((one) => one.type === "yield" && [one.lock, one.by.session, one.by.request]);
+  deepEqual(told, [[1, "b", 2], [2, "a", 1]]);
 });
 
 Deno.test("[P-39] [P-53] a holder is told of a conversion that waits for its lock, not of its own", () => {

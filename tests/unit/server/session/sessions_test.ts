@@ -336,9 +336,31 @@ Deno.test("[P-53] a holder that is back hears once of a wait for each of its loc
   bench.sessions.resume(back, resume, { attempt: 1_000, access: OPEN_ACCESS, transport: "tcp" });
   for (let turn = 0; turn < 20; turn++) {
     bench.pass(CATCH_UP_INTERVAL_MS);
+    ok(back.effects.length - read < 30, "no more at once than it may have unread");
     read = back.effects.length;
   }
   deepEqual(back.effects.map((effect) => effect.type === "yield" && effect.name), names);
+});
+
+Deno.test("[P-53] [P-86] holders that are back together are told in turns when that takes long", () => {
+  using bench = new SessionBench();
+  const ears = [1, 2, 3].map(() => new Ear());
+  const holders = ears.map((ear) => bench.open(ear, GRACE_MS));
+  for (const [index, holder] of holders.entries()) {
+    holder.do({ id: 1, op: "acquire", names: ["x"], mode: "PR", yield: true });
+    holder.leave(ears[index]!);
+  }
+  bench.acquire(bench.open(new Ear()), 1, { name: "x" });
+  const back = holders.map((holder) => {
+    const [ear, resume] = [new Ear(), { session: holder.id, secret: holder.secret?.tell() ?? "" }];
+    bench.sessions.resume(ear, resume, { attempt: 1_000, access: OPEN_ACCESS, transport: "tcp" });
+    return ear;
+  });
+  bench.timers.isLate = () => true;
+  for (const count of [1, 2, 3]) {
+    bench.timers.run(bench.nowMs);
+    equal(back.filter(({ effects }) => effects.length > 0).length, count);
+  }
 });
 
 Deno.test("[P-26] a client that does not read is not told who is in its way", () => {

@@ -94,6 +94,26 @@ Deno.test("[P-53] EtcdStore tells a holder that moves who has begun to wait for 
   deepEqual(said(stage), ["yield a1", "yield a3"]);
 });
 
+Deno.test("[P-53] EtcdStore tells a crowd of holders in turns, and once of many waits", async () => {
+  await using stage = new FakeEtcdStage();
+  const [one] = stage.stores;
+  ok(one);
+  const ask = (session: string, request: number, mode: "PR" | "EX") => {
+    const wanted = { session: session as SessionId, request, names: ["x"], mode, waitMs: Infinity };
+    one.acquire({ ...wanted, yieldNotice: mode === "PR" }, stage.nowMs);
+  };
+  for (const session of ["a", "b", "c"]) one.openSession(session as SessionId, { name: session }, 0);
+  for (const session of ["a", "b"]) for (let id = 1; id <= 100; id++) ask(session, id, "PR");
+  await eventually("all hold it", () => stage.effects.length === 200);
+  stage.effects = [];
+  for (let id = 1; id <= 5; id++) ask("c", id, "EX");
+  await stage.settle();
+  for (const count of [100, 100, 0]) {
+    one.tick(stage.nowMs);
+    equal(said(stage).length, count);
+  }
+});
+
 Deno.test("[I-15] EtcdStore grants a session what became free while no daemon had it", async () => {
   await using stage = new FakeEtcdStage();
   const [one, two] = openAtFirst(stage);
