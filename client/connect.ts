@@ -51,9 +51,9 @@ export interface ConnectOptions {
    */
   readonly connectTimeoutMs?: number | undefined;
   /**
-   * True: the client does not keep the process alive, except while it waits for an answer. A process that
-   * ends without `close` loses its locks. Only over TCP, and not with `liveness: "process"`: a WebSocket and
-   * a worker keep their process alive.
+   * True: the client does not keep the process alive, except while it waits for an answer; the next event
+   * of `watch` or `leader` is none. A process that ends without `close` loses its locks. Only over TCP, and
+   * not with `liveness: "process"`: a WebSocket and a worker keep their process alive.
    */
   readonly unref?: boolean | undefined;
   /** False: the client ends with its first session instead of opening another one. Default: true. */

@@ -408,10 +408,13 @@ export class Failover implements SessionEvents {
     const { servers, reconnect } = this.#options;
     // Another daemon of the directory continues the session once this one has ended.
     const places = [home, ...servers.filter((address) => address !== home)];
+    const isCluster = session.hello.guarantee === "quorum";
     const rounds = this.#rounds;
     const delayMs = (round: number) => Math.min(this.#delayMs(round), RESUME_MS_MAX);
     if (rounds > 0) await pause(this.clock, delayMs(rounds - 1), search.signal);
     const failures: Failures = new Map();
+    // Other daemons that may have taken the session, though no answer came.
+    const greeted = new Set<URL>();
     for (let round = rounds;; round++) {
       for (const address of places) {
         if (session.end !== undefined) return;
@@ -420,11 +423,16 @@ export class Failover implements SessionEvents {
         try {
           return await this.#attempt({ address, aloneMs, search, failures }, async (open, signal) => {
             try {
-              await session.resume(open, signal);
+              await session.resume(
+                (events) => open(events).then((one) => (greeted.add(address), one)),
+                signal,
+              );
             } catch (error) {
               const failure = refusal(address, error);
-              const isHome = address === home || session.hello.guarantee === "quorum";
-              if (failure.code === "SESSION_GONE" && isHome) session.over(failure, (error as Error).message);
+              if (failure.code !== "SESSION_GONE") throw error;
+              greeted.delete(address);
+              const isFinal = isCluster || (address === home && greeted.size === 0);
+              if (isFinal) session.over(failure, (error as Error).message);
               throw error;
             }
             search.abort(FOUND);
@@ -439,8 +447,9 @@ export class Failover implements SessionEvents {
         }
       }
       const error = together(failures);
-      // An idle session loses nothing, and the next one may be opened at another server.
-      if (reconnect && session.isIdle) session.over(error);
+      // An idle session loses nothing, and the next one may be opened at another server. But a cluster may
+      // still have what a daemon has refused: only a resume finds that out ([P-15] of `docs/protocol.md`).
+      if (reconnect && session.isIdle && !isCluster) session.over(error);
       if (session.end !== undefined) return;
       await this.#retryAfter(Math.min(delayMs(round), session.remainingMs() / 2), error, search.signal);
     }

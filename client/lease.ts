@@ -95,6 +95,12 @@ export class Lease {
     return this.#options.renews ? this.#life?.lifeMs : undefined;
   }
 
+  /** Whether a renewal is due, or on its way. */
+  get isStale(): boolean {
+    this.look();
+    return this.#renewalMs <= this.#options.clock.now();
+  }
+
   /** Reads the renewals that the worker made. */
   look(): void {
     const confirmedMs = this.#options.confirmedMs();

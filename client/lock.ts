@@ -261,6 +261,8 @@ export interface LockSession {
    * Returns the milliseconds for which the server guarantees the locks. Expires that lease when that is due.
    */
   validMs(): number;
+  /** Whether less of those times is left than usual, as after a pause of the program. */
+  needsProof(): boolean;
   /** Asks the server to confirm the locks. */
   prove(): Promise<void>;
   /** Reports that the release of a disposed lock failed. */
@@ -675,7 +677,7 @@ export class Locks {
     const { id, answer } = requests.send("acquire", fields, (grant: GrantAnswer) => {
       const nowMs = clock.now();
       // What the wait takes of a `ttl` comes back with the next renewal; what it takes of `maxHold` does not.
-      isLate = nowMs - sentMs > Math.min(ttl / 3, maxHold / 100) || this.session.validMs() === 0;
+      isLate = nowMs - sentMs > Math.min(ttl / 3, maxHold / 100) || this.session.needsProof();
       const lock = new SessionLock(grant, this, options, {
         sinceMs: isLate ? nowMs : sentMs,
         askedMs: sentMs,
@@ -788,7 +790,7 @@ export class Locks {
   /** Resolves to the lock when a renewal has shown that it still exists, and the server guarantees it. */
   async #confirmed(lock: SessionLock): Promise<SessionLock> {
     try {
-      if (this.session.validMs() === 0) await this.session.prove();
+      if (this.session.needsProof()) await this.session.prove();
       await lock.renew();
       lock.assertHeld();
       return lock;

@@ -172,6 +172,10 @@ export class Session implements ConnectionListener, LockSession {
     return validMs;
   }
 
+  needsProof(): boolean {
+    return this.validMs() === 0 || !!this.#lease?.isStale || !!this.#validity?.isStale;
+  }
+
   async prove(): Promise<void> {
     const sentMs = this.clock.now();
     await this.requests.send("ping", {}, (answer) => {

@@ -14,6 +14,7 @@
  *
  * @module
  */
+import { dirname } from "node:path";
 import { X509Certificate } from "node:crypto";
 import process from "node:process";
 import { getHeapStatistics } from "node:v8";
@@ -21,6 +22,7 @@ import { SILENT_BEATS_MAX } from "../client/protocol/limits.ts";
 import type { Guarantee } from "../client/protocol/messages.ts";
 import { SOFTWARE_VERSION } from "../client/protocol/version.ts";
 import type { Transport, TransportEvents } from "../client/transport/transport.ts";
+import { ERRNO } from "../ffi/errno.ts";
 import { Libc, raiseDescriptorLimit, readKernelText } from "../ffi/libc.ts";
 import { assert } from "./base/assert.ts";
 import { type Clock, epochMsOf, SYSTEM_CLOCK, TurnClock } from "./base/clock.ts";
@@ -271,13 +273,14 @@ export class Daemon {
   async #stop(): Promise<void> {
     const { sessions, store } = this.#opened;
     this.#log.info("daemon.stopping", { sessions: sessions.size, locks: store.lockCount });
-    this.#ports.close();
     const empty = this.#connections.close();
     this.#connections.turn(() => sessions.hangUp("connected"));
     let patience: ReturnType<typeof setTimeout> | undefined;
     const late = new Promise<void>((resolve) => patience = setTimeout(resolve, FAREWELL_MS));
     await Promise.race([Promise.all([empty, this.#ports.settled(), store.settled?.()]), late]);
     clearTimeout(patience);
+    // Not before: the next daemon at this address would tell clients that their sessions are gone.
+    this.#ports.close();
     this.#connections.turn(() => this.#connections.cutAll());
     await this.#ports.stop();
     this.#connections.turn(() => sessions.hangUp("all"));
@@ -508,7 +511,12 @@ function prepareDirectory(config: Config, libc: Libc, log: Log, clock: Clock): v
   const { directory, force, limits } = config;
   // Only its owner gets access: any process that can open a lock file can lock it. That is the owner of the
   // folder around it, also if root comes first. An existing directory keeps its permissions.
-  if (libc.makeDirectory(directory) < 0) {
+  const make = (path: string): number => {
+    const failure = libc.makeDirectory(path);
+    const isDeep = failure === -ERRNO.ENOENT && dirname(path) !== path;
+    return isDeep && make(dirname(path)) === 0 ? libc.makeDirectory(path) : failure;
+  };
+  if (make(directory) < 0) {
     orSay(
       `Cannot make the directory ${JSON.stringify(directory)}`,
       () => Deno.mkdirSync(directory, { recursive: true, mode: 0o700 }),

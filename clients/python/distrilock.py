@@ -709,6 +709,7 @@ class _Session:
         self.callbacks: List[threading.Thread] = []  # to be started
         self._client = client
         self._address = client._servers[0]
+        self._greeted: Set[SplitResult] = set()  # servers that may have taken the session without an answer
         self._locks: Dict[int, Lock] = {}
         self._requests: Dict[int, _Request] = {}
         self._last_id = 0
@@ -1013,7 +1014,9 @@ class _Session:
                 self._look_at_clocks()
                 until = client._connect_until if cause is None else self.alive_until
                 is_asked = any(one.op != "ping" for one in self._requests.values())
-                is_idle = not (self._locks or self._lost or is_asked)
+                # A cluster may still have what a daemon has refused: only a resume finds that out [P-15].
+                is_unsure = self.hello.get("guarantee") == "quorum" and not self.is_draining
+                is_idle = not (self._locks or self._lost or is_asked or is_unsure)
                 if client._is_closed or _now() >= until or (cause is not None and is_idle):
                     self.finish(_gone(str(cause or "no server was reached")))
                 if self.end is not None:
@@ -1059,9 +1062,11 @@ class _Session:
         if isinstance(error, LockError) or not isinstance(self.failures.get(address), LockError):
             self.failures[address] = error
         if self.hello:
+            if getattr(error, "code", "") != "SESSION_GONE":
+                return False
+            self._greeted.discard(address)
             # Any daemon of a cluster can go on with the session, and of a directory when this one has ended.
-            is_known = address == self._address or self.hello["guarantee"] == "quorum"
-            return getattr(error, "code", "") == "SESSION_GONE" and is_known
+            return self.hello["guarantee"] == "quorum" or (address == self._address and not self._greeted)
         # A client that was accepted before goes on: its access key may be in renewal, or a proxy answers for the
         # server. Only that itself can say that it is unsupported; what `_dial` found has a cause.
         is_new = self._client._passing != (Exception,)
@@ -1080,6 +1085,7 @@ class _Session:
         self._last_id += 1
         hello = _Request("hello", {"version": 1, **_fields(access_key=attempt.key), **fields})
         hello.id, sent, data = self._last_id, _now(), b""
+        self._greeted.add(attempt.address)
         connection.sendall(hello.frame())
         while b"\n" not in data:
             try:
@@ -1104,6 +1110,7 @@ class _Session:
         self._socket, self._address = connection, attempt.address
         self._opened = self._heard = _now()
         self.failures.clear()
+        self._greeted.clear()
         self._go_on(answer, sent)
         if not self.hello:
             self.hello = answer

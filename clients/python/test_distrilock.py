@@ -1122,6 +1122,36 @@ class SeveralDaemonsTest(unittest.TestCase):
                 lock.check()
             self.assertEqual([two.heard.get() for _ in range(4)], ["hello", "who", "release", "bye"])
 
+    def test_session_of_a_cluster_that_seems_to_have_nothing_is_resumed_and_emptied(self) -> None:
+        hello = {"guarantee": "quorum", "grace": 60_000, "secret": "x"}
+        with FakeServer(hello) as one, FakeServer({**hello, "waiting": [2]}) as two:
+            one.before["acquire"] = lambda: "TIMEOUT"
+            with distrilock.connect([one.url, two.url]) as client:
+                self.assertRaises(distrilock.LockTimeout, client.acquire, "a", wait=1)
+                one.hang_up()
+                try:
+                    self.assertEqual([two.heard.get(timeout=PATIENCE) for _ in range(2)], ["hello", "cancel"])
+                finally:
+                    client.who("a")  # The second server waits for a connection.
+
+    def test_lock_stays_while_another_daemon_may_have_taken_its_session_without_an_answer(self) -> None:
+        with FakeServer({"grace": 60_000, "secret": "x"}) as one, FakeServer({}) as two:
+            port = one.listener.getsockname()[1]
+            with distrilock.connect([one.url, two.url]) as client:
+                lock = client.acquire("a")
+                two.is_silent = True
+                one.hang_up()
+                two.heard.get(timeout=PATIENCE)
+                with socket.create_server(("127.0.0.1", port)) as again:
+                    again.settimeout(PATIENCE)
+                    two.hang_up()
+                    for _ in range(2):
+                        with again.accept()[0] as connection, connection.makefile("rb") as lines:
+                            error = {"code": "SESSION_GONE", "message": "Cannot do that: test"}
+                            answer = {"id": json.loads(lines.readline())["id"], "ok": False, "error": error}
+                            connection.sendall(json.dumps(answer).encode() + b"\n")
+                lock.check()
+
     def test_loss_says_that_the_server_that_is_left_refuses_the_access_key(self) -> None:
         with FakeServer({"grace": 1_500, "secret": "x"}) as one, FakeServer({}) as two:
             two.before["hello"] = lambda: "UNAUTHENTICATED"

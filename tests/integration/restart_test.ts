@@ -1,5 +1,5 @@
 // Daemons of a directory that are restarted and killed: sessions with a grace lose no lock, and no wait.
-import { deepEqual, equal, notEqual, ok, rejects } from "node:assert/strict";
+import { deepEqual, equal, notEqual, ok, rejects, throws } from "node:assert/strict";
 import { type Client, connect, type Mode } from "../../client/mod.ts";
 import type { HeldLock } from "../../client/protocol/messages.ts";
 import { runCommand, startCommand } from "../support/command.ts";
@@ -7,6 +7,7 @@ import {
   type DaemonProcess,
   scrape,
   scrapeLocks,
+  startDaemon,
   startDaemonProcess,
   temporaryDirectory,
 } from "../support/daemon.ts";
@@ -585,4 +586,19 @@ Deno.test("[I-18] locks and waits keep what is left of their times when the next
   ok(await within("the client is back", held.verify()));
   await held.release();
   ok((await within("the wait is granted", wanted)).held);
+});
+
+Deno.test("[I-18] a daemon that stops keeps its address while it waits for its clients, and has their sessions", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path);
+  using slow = await Deno.connect({ port: daemon.tcpPort });
+  await slow.write(new TextEncoder().encode('{"id":1,"op":"hello","version":1}\n'));
+  const buffer = new Uint8Array(4_096);
+  await slow.read(buffer);
+  const stopped = daemon.daemon.stop();
+  // It is told of the end, and does not close its side.
+  while (await slow.read(buffer) !== null);
+  throws(() => Deno.listen({ hostname: "127.0.0.1", port: daemon.tcpPort }).close(), Deno.errors.AddrInUse);
+  await slow.closeWrite();
+  await stopped;
 });

@@ -651,6 +651,65 @@ Deno.test("Client goes on with its session at another server when that lives in 
   await client.close();
 });
 
+Deno.test("[P-15] Client resumes a session of a cluster that seems to have nothing, and cancels what that still has", async () => {
+  const opened = await openClient({ grace: GRACE_MS, reconnect: true }, TWO, { guarantee: "quorum" });
+  const { client, network, clock, server } = opened;
+  const refused = rejects(client.acquire("a", { wait: 100 }), LockTimeoutError);
+  const { id } = server.take("acquire");
+  server.refuse(id, "TIMEOUT");
+  await refused;
+  for (const host of ["one", "two"]) network.faults.set(host, REFUSED);
+  server.cut();
+  await clock.advance(GRACE_MS / 3);
+  network.faults.clear();
+  while (network.server === server) await clock.advance(100);
+  network.server.welcome({ resumed: true, guarantee: "quorum", grace: GRACE_MS, locks: [], waiting: [id] });
+  await settle();
+  equal(network.server.received.find((request) => request.op === "cancel")?.request, id);
+  await client.close();
+});
+
+Deno.test("[I-18] Client keeps a session that its first daemon does not know while another one may have taken it", async () => {
+  const opened = await openClient({ grace: GRACE_MS }, TWO);
+  const { client, network, clock, server } = opened;
+  const lock = await grantedLock(opened, "a");
+  const next = async (address: string) => {
+    while (network.dialled.at(-1)?.address !== address) await clock.advance(10);
+    return network.server;
+  };
+  const refuse = async (address: string) => {
+    const asked = await next(address);
+    asked.refuse(asked.take("hello").id, "SESSION_GONE");
+    await settle();
+  };
+  network.faults.set("one", REFUSED);
+  server.cut();
+  (await next("two")).cut();
+  network.faults.clear();
+  await refuse("one");
+  ok(lock.held);
+  await refuse("two");
+  await refuse("one");
+  equal(lock.held, false);
+  await client.close();
+});
+
+Deno.test("a lock that is granted while its session's renewal is late has the whole grace before it", async () => {
+  const { client, clock, server } = await openClient({ grace: GRACE_MS }, TWO);
+  const acquiring = client.acquire("a");
+  const { id } = server.take("acquire");
+  clock.stall(0.8 * GRACE_MS);
+  server.say({ id, ok: true, lock: id, name: "a", mode: "EX", token: 1, guarantee: "local" });
+  await settle();
+  equal(await stateOf(acquiring), "pending");
+  for (const op of ["ping", "ping", "renew"] as const) {
+    server.say({ id: server.take(op).id, ok: true, lock: id });
+    await settle();
+  }
+  ok((await acquiring).remaining() > 0.9 * GRACE_MS);
+  await client.close();
+});
+
 for (const guarantee of ["nfs", "local"] as const) {
   Deno.test(`Client looks for its session at the other daemons of a directory, too (${guarantee})`, async () => {
     const opened = await openClient({ grace: GRACE_MS }, TWO, { guarantee });
