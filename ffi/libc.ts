@@ -269,7 +269,7 @@ export class Libc implements FileCalls, PollCalls, Disposable {
     if (this.#call.mkdir(this.#path, DIRECTORY_MODE) === -1) return this.#failure();
     const fd = this.openForReading(path);
     if (fd < 0) return fd;
-    const owner = this.#ownerOf(path.slice(0, path.lastIndexOf("/") + 1));
+    const owner = this.#ownerOf(`${path}/..`);
     if (owner) this.#give(fd, owner, DIRECTORY_MODE);
     return this.close(fd);
   }

@@ -425,14 +425,14 @@ const FILES_MAX = 1_000;
  */
 function tryOwners(calls: FileCalls, directory: string): Finding[] {
   const own = Deno.statSync(directory);
-  const paths = [`${PRIVATE_DIRECTORY}/ledger`, `${PRIVATE_DIRECTORY}/roster`];
+  const paths = ["ledger", "roster", "secret", ""].map((name) => `${PRIVATE_DIRECTORY}/${name}`);
   for (const { name, isFile } of Deno.readDirSync(directory)) {
     if (isFile && name.endsWith(".lck") && paths.length < FILES_MAX) paths.push(name);
   }
   const closed = paths.filter((path) => {
     const fd = calls.open(`${directory}/${path}`, "existing");
-    if (fd < 0) return errnoClass(-fd) === "permission" && -fd !== ERRNO.EROFS;
-    calls.close(fd);
+    if (fd >= 0) calls.close(fd);
+    else if (-fd !== ERRNO.EISDIR) return errnoClass(-fd) === "permission" && -fd !== ERRNO.EROFS;
     return own.uid !== 0 && !isOpenTo(own, `${directory}/${path}`);
   });
   return judgeOwners(directory, own, closed);

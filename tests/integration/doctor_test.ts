@@ -103,12 +103,12 @@ Deno.test("root makes files for the user of the directory, and finds those that 
   if (Deno.uid() !== 0) return console.log("not tried: only root can give files to another user");
   using home = temporaryDirectory();
   Deno.chownSync(home.path, NOBODY, NOBODY);
-  const path = `${home.path}/locks`;
+  const path = `${home.path}/new/locks/`;
   {
     await using daemon = await startDaemonProcess(path);
     await using client = await connect(daemon.url);
     await client.acquire("job");
-    for (const file of ["", "job.lck", ".distrilock", ".distrilock/ledger", ".distrilock/ended"]) {
+    for (const file of ["..", "", "job.lck", ".distrilock", ".distrilock/ledger", ".distrilock/ended"]) {
       const { uid, gid, mode } = Deno.statSync(`${path}/${file}`);
       deepEqual([uid, gid, (mode ?? 0) & 0o077], [NOBODY, NOBODY, 0], file);
     }
@@ -119,6 +119,10 @@ Deno.test("root makes files for the user of the directory, and finds those that 
   const { verdict, text } = await mend(`${link.path}/locks`, "owners");
   deepEqual([verdict, text.includes("old.lck")], ["warn", true]);
   equal(Deno.statSync(`${path}/old.lck`).uid, NOBODY);
+  for (const file of [".distrilock", ".distrilock/secret"]) {
+    Deno.chownSync(`${path}/${file}`, 0, 0);
+    equal((await mend(path, "owners")).verdict, "fail", file);
+  }
 });
 
 Deno.test("doctor works under the daemon's permissions, and says what it cannot look at", async () => {

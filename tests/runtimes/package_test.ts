@@ -130,6 +130,19 @@ Deno.test("the example of the package's README runs word for word", async () => 
   ok(Number(asked.token) > 0, "it was guarded by a token");
 });
 
+Deno.test("Deno checks a program against the package when that is installed as its README says", async () => {
+  using directory = temporaryDirectory();
+  const [, install = ""] = /`npm (install [^`]*\.\/package)`/.exec(await readInstalled("README.md")) ?? [];
+  const options = { cwd: directory.path };
+  await runProgram("cp", ["-r", `${project!.path}/node_modules/@distrilock/client`, "package"], options);
+  await Deno.writeTextFile(`${directory.path}/package.json`, "{}");
+  await runProgram("npm", install.split(/\s+/), options);
+  const program = `import { connect, type ConnectOptions } from "@distrilock/client";
+    await using _client = await connect("distrilock://host", {} satisfies ConnectOptions);`;
+  await Deno.writeTextFile(`${directory.path}/main.ts`, program);
+  await runProgram(Deno.execPath(), ["check", "main.ts"], options);
+});
+
 Deno.test("npx distrilock runs the commands of the client", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
