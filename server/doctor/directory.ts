@@ -14,6 +14,7 @@ import { descriptorLimit, type KernelTextCalls, type Libc, type LimitCalls } fro
 import { SYSTEM_CLOCK } from "../base/clock.ts";
 import { type Limits, LimitsError, planDescriptors } from "../base/limits.ts";
 import type { Log } from "../base/log.ts";
+import { isOfSystem } from "../base/system_error.ts";
 import { CLOCK_START_MS, ledgerClockMs } from "../store/directory/ledger.ts";
 import { PRIVATE_DIRECTORY } from "../store/directory/lock_files.ts";
 import { type Mount, mountOf, nfsFacts } from "../store/directory/nfs/mount.ts";
@@ -418,6 +419,8 @@ function tryRival(calls: FileCalls, fd: number, ask: () => RivalAnswer): Finding
 
 /** Most files that are opened: the daemon waits for this examination. */
 const FILES_MAX = 1_000;
+/** What no daemon can start without. */
+const NEEDED = ["ledger", "roster", "secret", ""].map((name) => `${PRIVATE_DIRECTORY}/${name}`);
 
 /**
  * Checks the owners of the directory and the files in it, and tries to open them. Root can open all files, so
@@ -425,7 +428,7 @@ const FILES_MAX = 1_000;
  */
 function tryOwners(calls: FileCalls, directory: string): Finding[] {
   const own = Deno.statSync(directory);
-  const paths = ["ledger", "roster", "secret", ""].map((name) => `${PRIVATE_DIRECTORY}/${name}`);
+  const paths = [...NEEDED, ...journalsIn(directory)];
   for (const { name, isFile } of Deno.readDirSync(directory)) {
     if (isFile && name.endsWith(".lck") && paths.length < FILES_MAX) paths.push(name);
   }
@@ -436,6 +439,17 @@ function tryOwners(calls: FileCalls, directory: string): Finding[] {
     return own.uid !== 0 && !isOpenTo(own, `${directory}/${path}`);
   });
   return judgeOwners(directory, own, closed);
+}
+
+/** Lists the journals of sessions; none if their folder cannot be read, which is found by itself. */
+function journalsIn(directory: string): string[] {
+  try {
+    return [...Deno.readDirSync(`${directory}/${PRIVATE_DIRECTORY}`)]
+      .filter(({ name }) => name.startsWith("journal-")).map(({ name }) => `${PRIVATE_DIRECTORY}/${name}`);
+  } catch (error) {
+    if (!isOfSystem(error)) throw error;
+    return [];
+  }
 }
 
 /**
@@ -466,20 +480,21 @@ function judgeOwners(
   const isForGroup = ((mode ?? 0) & 0o020) !== 0;
   const place = `'${directory.replaceAll("'", "'\\''")}'`;
   const isExposed = ((mode ?? 0) & 0o007) !== 0;
+  // As /tmp or /run/lock: a command for all its files would break other programs.
+  const isPublic = ((mode ?? 0) & 0o1002) === 0o1002;
+  const move = isPublic ? `use a directory of its own: --directory ${place}/distrilock` : undefined;
   const exposed = access.warn(
     "other users can enter or read it: they may see names and values of locks, and keep locks from all",
-    `chmod -R o-rwx ${place}`,
+    move ?? `chmod -R o-rwx ${place}`,
   );
+  const give = isForGroup
+    ? `chgrp -RH ${gid ?? 0} ${place} && chmod -R g+rwX ${place}`
+    : `chown -RH ${uid ?? 0}:${gid ?? 0} ${place}`;
   const [first] = closed;
-  const forbidden = first === undefined
-    ? undefined
-    // Without the files in the private directory no daemon can start.
-    : owners[first.includes("/") ? "fail" : "warn"](
-      `${closed.length} files cannot be opened by whom the directory is for, as ${first}: made by root, or another user`,
-      isForGroup
-        ? `chgrp -RH ${gid ?? 0} ${place} && chmod -R g+rwX ${place}`
-        : `chown -RH ${uid ?? 0}:${gid ?? 0} ${place}`,
-    );
+  const forbidden = first === undefined ? undefined : owners[NEEDED.includes(first) ? "fail" : "warn"](
+    `${closed.length} files cannot be opened by whom the directory is for, as ${first}: made by root, or another user`,
+    move ?? give,
+  );
   return [
     isExposed
       ? { ...exposed, event: "directory.exposed" }

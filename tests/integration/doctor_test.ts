@@ -99,6 +99,14 @@ Deno.test("a directory that strangers can enter is told of, with the command tha
   equal((await mend(directory, "access")).verdict, "warn");
 });
 
+Deno.test("for a directory of everybody, as /tmp, the advice is another one, not a command for all its files", async () => {
+  using directory = temporaryDirectory();
+  Deno.chmodSync(directory.path, 0o1777);
+  const { stdout } = await run(["-A"], ["doctor", "--directory", directory.path, "-o", "json"]);
+  const { advice } = (JSON.parse(stdout) as Report).findings.find(({ check }) => check === "access")!;
+  equal(advice, `use a directory of its own: --directory '${directory.path}'/distrilock`);
+});
+
 Deno.test("root makes files for the user of the directory, and finds those that are closed to that one", async () => {
   if (Deno.uid() !== 0) return console.log("not tried: only root can give files to another user");
   using home = temporaryDirectory();
@@ -119,6 +127,8 @@ Deno.test("root makes files for the user of the directory, and finds those that 
   const { verdict, text } = await mend(`${link.path}/locks`, "owners");
   deepEqual([verdict, text.includes("old.lck")], ["warn", true]);
   equal(Deno.statSync(`${path}/old.lck`).uid, NOBODY);
+  Deno.writeTextFileSync(`${path}/.distrilock/journal-0-1-x`, "", { mode: 0o600 });
+  equal((await mend(path, "owners")).verdict, "warn");
   for (const file of [".distrilock", ".distrilock/secret"]) {
     Deno.chownSync(`${path}/${file}`, 0, 0);
     equal((await mend(path, "owners")).verdict, "fail", file);
