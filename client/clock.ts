@@ -78,6 +78,9 @@ function after(ms: number, run: () => void, isIdle = false): () => void {
 /** The clock of the runtime. */
 export const RUNTIME_CLOCK: Clock = { now, after: (ms, run) => after(ms, run) };
 
+/** The same, but its time does not count sleep: so it is never ahead of that of another thread. */
+export const STEADY_CLOCK: Clock = { now: () => performance.now(), after: (ms, run) => after(ms, run) };
+
 /** The clock of the runtime, with timers that do not keep the process alive. */
 export const IDLE_CLOCK: Clock = {
   now,

@@ -413,8 +413,6 @@ export class Failover implements SessionEvents {
     const delayMs = (round: number) => Math.min(this.#delayMs(round), RESUME_MS_MAX);
     if (rounds > 0) await pause(this.clock, delayMs(rounds - 1), search.signal);
     const failures: Failures = new Map();
-    // Other daemons that may have taken the session, though no answer came.
-    const greeted = new Set<URL>();
     for (let round = rounds;; round++) {
       for (const address of places) {
         if (session.end !== undefined) return;
@@ -423,16 +421,11 @@ export class Failover implements SessionEvents {
         try {
           return await this.#attempt({ address, aloneMs, search, failures }, async (open, signal) => {
             try {
-              await session.resume(
-                (events) => open(events).then((one) => (greeted.add(address), one)),
-                signal,
-              );
+              await session.resume(open, signal);
             } catch (error) {
               const failure = refusal(address, error);
-              if (failure.code !== "SESSION_GONE") throw error;
-              greeted.delete(address);
-              const isFinal = isCluster || (address === home && greeted.size === 0);
-              if (isFinal) session.over(failure, (error as Error).message);
+              const isHome = address === home || isCluster;
+              if (failure.code === "SESSION_GONE" && isHome) session.over(failure, (error as Error).message);
               throw error;
             }
             search.abort(FOUND);

@@ -13,7 +13,8 @@ export type Order =
   | { readonly do: "open"; readonly id: ConnectionId; readonly url: string; readonly ca: string | undefined }
   /** Abort the opening, or close the connection after sending what is queued. */
   | { readonly do: "close"; readonly id: ConnectionId }
-  | { readonly do: "send"; readonly id: ConnectionId; readonly frame: string }
+  /** `nowMs` is the client's clock. */
+  | { readonly do: "send"; readonly id: ConnectionId; readonly frame: string; readonly nowMs: number }
   /**
    * Renew a lease every quarter of its duration. `nowMs` is the client's clock; `slot` is the place for
    * confirmations in the shared memory.

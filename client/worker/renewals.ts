@@ -15,6 +15,7 @@ import type { ConnectionId, Order, PlainError, Port, Report } from "./messages.t
 export interface WorkerOptions {
   readonly port: Port<Order, Report>;
   readonly dialWith: (options: DialOptions) => Dial;
+  /** Must not count sleep: it could find one that the client's clock does not, and lengthen leases. */
   readonly clock: Clock;
 }
 
@@ -40,6 +41,8 @@ export class RenewalWorker {
   }
 
   #take(order: Order): void {
+    // The order took time to arrive, so this offset may be too small, never too large.
+    if ("nowMs" in order) this.#offsetMs = Math.max(this.#offsetMs, order.nowMs - this.#options.clock.now());
     switch (order.do) {
       case "share":
         this.#memory = new BigInt64Array(order.memory);
@@ -116,9 +119,7 @@ export class RenewalWorker {
     this.#connections.delete(id);
   }
 
-  #keep({ id, lease, lifeMs, nowMs, slot }: Order & { do: "keep" }): void {
-    // The order took time to arrive, so this offset may be too small, never too large.
-    this.#offsetMs = Math.max(this.#offsetMs, nowMs - this.#options.clock.now());
+  #keep({ id, lease, lifeMs, slot }: Order & { do: "keep" }): void {
     const held = this.#connections.get(id);
     if (slot !== undefined) {
       if (held === undefined) this.#options.port.post({ is: "dropped", slot });
@@ -156,6 +157,8 @@ function plain(error: unknown): PlainError {
  * `docs/protocol.md`).
  */
 const FIRST_ID = 2 ** 52;
+/** A server that vouches for less is asked as often as one that vouches for this, in milliseconds. */
+const VALID_MS_MIN = 400;
 
 export interface RenewalsOptions {
   readonly clock: Clock;
@@ -247,11 +250,13 @@ export class Renewals {
     // What gives less than a whole lease counts as an earlier renewal.
     const leftMs = lease === "validity" ? validFor : Math.min(expiresIn, renewal.lifeMs);
     this.#options.confirm(lease, sentMs + leftMs - renewal.lifeMs);
+    if (lease === "validity" && validFor > 0) this.#arm(lease, renewal, Math.max(validFor, VALID_MS_MIN));
     return true;
   }
 
-  #arm(lease: LeaseId, renewal: Renewal): void {
-    renewal.stop = this.#options.clock.after(renewal.lifeMs / 4, () => {
+  #arm(lease: LeaseId, renewal: Renewal, leftMs = renewal.lifeMs): void {
+    renewal.stop();
+    renewal.stop = this.#options.clock.after(leftMs / 4, () => {
       this.#arm(lease, renewal);
       const id = ++this.#lastId;
       this.#sent.set(id, { lease, sentMs: this.#options.clock.now() });

@@ -99,6 +99,11 @@ export class WorkerConnections {
     this.#port.post(order);
   }
 
+  /** Called by transports alone. */
+  send(id: ConnectionId, frame: string): void {
+    this.post({ do: "send", id, frame, nowMs: this.#clock.now() });
+  }
+
   /** Called by transports alone: starts the renewal of a lease. Returns the slot for its confirmations. */
   keep(id: ConnectionId, lease: LeaseId, lifeMs: number): number | undefined {
     const slot = this.#freeSlots.pop();
@@ -146,7 +151,7 @@ class WorkerTransport implements Transport, Renewer {
   }
 
   send(frame: string): void {
-    this.#connections.post({ do: "send", id: this.#id, frame });
+    this.#connections.send(this.#id, frame);
   }
 
   close(): void {

@@ -5,7 +5,7 @@
  */
 import { parentPort } from "node:worker_threads";
 import { dialer } from "../address.ts";
-import { RUNTIME_CLOCK } from "../clock.ts";
+import { STEADY_CLOCK } from "../clock.ts";
 import { RenewalWorker } from "./renewals.ts";
 
 const port = parentPort!;
@@ -16,5 +16,5 @@ new RenewalWorker({
     listen: (onMessage) => void port.on("message", onMessage),
   },
   dialWith: dialer,
-  clock: RUNTIME_CLOCK,
+  clock: STEADY_CLOCK,
 });

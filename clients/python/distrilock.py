@@ -709,7 +709,6 @@ class _Session:
         self.callbacks: List[threading.Thread] = []  # to be started
         self._client = client
         self._address = client._servers[0]
-        self._greeted: Set[SplitResult] = set()  # servers that may have taken the session without an answer
         self._locks: Dict[int, Lock] = {}
         self._requests: Dict[int, _Request] = {}
         self._last_id = 0
@@ -817,6 +816,8 @@ class _Session:
     def leave(self) -> None:
         """Has the server end the session."""
         self.is_closing = True
+        # Holders are told first: after the bye, others get the locks.
+        self.run(functools.partial(self._lose_all, "the client was closed"))
         if self._socket is not None:
             self._bye = _Request("bye", {})
             self.send(self._bye)
@@ -839,12 +840,14 @@ class _Session:
         """Ends the session here: loses all locks, refuses all requests, and has the thread end."""
         if self.end is None:
             self.end = error
-            why = str(error).replace("Cannot go on with the session: ", "")
-            for lock in list(self._locks.values()):
-                lock._lose(f"its session ended: {why}", by_time)
+            self._lose_all(str(error).replace("Cannot go on with the session: ", ""), by_time)
             for request in list(self._requests.values()):  # Callers may cancel some meanwhile.
                 request.settle({}, error)
             self._requests.clear()
+
+    def _lose_all(self, why: str, by_time: bool = True) -> None:
+        for lock in list(self._locks.values()):
+            lock._lose(f"its session ended: {why}", by_time)
 
     def disown(self) -> None:
         """Forgets, in a child after a fork, the parent's session. Closing a copy of a socket ends nothing."""
@@ -950,6 +953,8 @@ class _Session:
                 raise error  # The server's last word on the connection.
             request = self._requests.pop(message["id"], None)
             if request is not None:
+                if self.is_closing and request.op == "acquire":  # The bye behind it ends the lock.
+                    error = _gone("the client was closed")
                 request.settle(message, error)
         elif push == "ping":
             self.ping()
@@ -998,6 +1003,8 @@ class _Session:
         """Notes a sign of life that was asked for at `sent`."""
         self.alive_until = max(self.alive_until, _end_of(sent, self._life))
         self.valid_until = max(self.valid_until, _end_of(sent, answer.get("validFor", self._valid) / 1000))
+        if answer.get("validFor"):  # It shrinks while the store of the server is silent.
+            self._ping_at = min(self._ping_at, sent + max(answer["validFor"] / 3000, 0.1))
         self.due = 0
 
     def _connect(self, fields: Message, cause: Optional[Exception] = None) -> None:
@@ -1062,11 +1069,9 @@ class _Session:
         if isinstance(error, LockError) or not isinstance(self.failures.get(address), LockError):
             self.failures[address] = error
         if self.hello:
-            if getattr(error, "code", "") != "SESSION_GONE":
-                return False
-            self._greeted.discard(address)
             # Any daemon of a cluster can go on with the session, and of a directory when this one has ended.
-            return self.hello["guarantee"] == "quorum" or (address == self._address and not self._greeted)
+            is_known = address == self._address or self.hello["guarantee"] == "quorum"
+            return getattr(error, "code", "") == "SESSION_GONE" and is_known
         # A client that was accepted before goes on: its access key may be in renewal, or a proxy answers for the
         # server. Only that itself can say that it is unsupported; what `_dial` found has a cause.
         is_new = self._client._passing != (Exception,)
@@ -1085,7 +1090,6 @@ class _Session:
         self._last_id += 1
         hello = _Request("hello", {"version": 1, **_fields(access_key=attempt.key), **fields})
         hello.id, sent, data = self._last_id, _now(), b""
-        self._greeted.add(attempt.address)
         connection.sendall(hello.frame())
         while b"\n" not in data:
             try:
@@ -1110,7 +1114,6 @@ class _Session:
         self._socket, self._address = connection, attempt.address
         self._opened = self._heard = _now()
         self.failures.clear()
-        self._greeted.clear()
         self._go_on(answer, sent)
         if not self.hello:
             self.hello = answer

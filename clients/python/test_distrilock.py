@@ -745,6 +745,7 @@ class FakeServer:
         self.hello = hello
         self.heard: "queue.SimpleQueue[str]" = queue.SimpleQueue()
         self.is_silent = False
+        self.ping: Dict[str, Any] = {}  # what it answers
         # Called before an operation is answered. May return the code of a refusal.
         self.before: Dict[str, Callable[[], Optional[str]]] = {}
         self.listener = socket.create_server(("127.0.0.1", 0))
@@ -764,6 +765,7 @@ class FakeServer:
                 self.heard.put(request["op"])
                 answers = {
                     "hello": hello,
+                    "ping": self.ping,
                     "acquire": {**grant, "lock": request["id"]},
                     "convert": {"mode": request.get("mode"), "token": 8},
                     "renew": {"expiresIn": request.get("ttl", 2_000)},
@@ -915,6 +917,20 @@ class ClockTest(unittest.TestCase):
                 server.before[op] = lambda: server.connection.shutdown(socket.SHUT_RDWR)
                 with self.assertRaises(distrilock.LockLost):
                     ask(lock)
+
+    def test_holders_know_of_a_close_before_the_server_does(self) -> None:
+        held: List[bool] = []
+        with FakeServer({}) as server, distrilock.connect(server.url) as client:
+            lock = client.acquire("a")
+            server.before["bye"] = lambda: held.append(lock.held)
+        self.assertEqual(held, [False])
+
+    def test_server_that_vouches_for_less_is_asked_again_sooner(self) -> None:
+        with FakeServer({"validFor": 3_600_000}) as server, distrilock.connect(server.url) as client:
+            server.ping = {"validFor": 300}
+            [session] = client._sessions
+            session.ping()
+            self.assertEqual([server.heard.get(timeout=PATIENCE) for _ in range(3)], ["hello", "ping", "ping"])
 
     def test_lock_is_renewed_by_the_thread(self) -> None:
         with FakeServer({}) as server, distrilock.connect(server.url) as client:
@@ -1133,24 +1149,6 @@ class SeveralDaemonsTest(unittest.TestCase):
                     self.assertEqual([two.heard.get(timeout=PATIENCE) for _ in range(2)], ["hello", "cancel"])
                 finally:
                     client.who("a")  # The second server waits for a connection.
-
-    def test_lock_stays_while_another_daemon_may_have_taken_its_session_without_an_answer(self) -> None:
-        with FakeServer({"grace": 60_000, "secret": "x"}) as one, FakeServer({}) as two:
-            port = one.listener.getsockname()[1]
-            with distrilock.connect([one.url, two.url]) as client:
-                lock = client.acquire("a")
-                two.is_silent = True
-                one.hang_up()
-                two.heard.get(timeout=PATIENCE)
-                with socket.create_server(("127.0.0.1", port)) as again:
-                    again.settimeout(PATIENCE)
-                    two.hang_up()
-                    for _ in range(2):
-                        with again.accept()[0] as connection, connection.makefile("rb") as lines:
-                            error = {"code": "SESSION_GONE", "message": "Cannot do that: test"}
-                            answer = {"id": json.loads(lines.readline())["id"], "ok": False, "error": error}
-                            connection.sendall(json.dumps(answer).encode() + b"\n")
-                lock.check()
 
     def test_loss_says_that_the_server_that_is_left_refuses_the_access_key(self) -> None:
         with FakeServer({"grace": 1_500, "secret": "x"}) as one, FakeServer({}) as two:

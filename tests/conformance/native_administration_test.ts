@@ -171,6 +171,8 @@ async function isRefused(port: number): Promise<boolean> {
     return false;
   } catch (error) {
     if (error instanceof Deno.errors.ConnectionRefused) return true;
+    // The port was closed in that moment: the next try is refused.
+    if (error instanceof Deno.errors.ConnectionReset) return false;
     throw error;
   }
 }

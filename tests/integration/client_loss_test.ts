@@ -271,3 +271,22 @@ async function nextConnected(status: StatusStream): Promise<ConnectedEvent> {
     if (value === undefined || value.type === "connected") return value!;
   }
 }
+
+Deno.test("[I-12] a step of the wall clock that only the worker has seen lengthens no lock", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(`${directory.path}/locks`);
+  const worker = `${directory.path}/worker.mjs`;
+  Deno.writeTextFileSync(
+    worker,
+    `import "${import.meta.resolve("../../client/worker/worker.ts")}";
+    let aheadMs = 0;
+    const { now } = Date;
+    Date.now = () => now() + aheadMs;
+    setInterval(() => aheadMs += 3_600_000, 100);`,
+  );
+  await using client = await connect(daemon.url, { liveness: "process", worker });
+  const lock = await client.acquire("a", { ttl: 4_000 });
+  // The worker renews after a quarter of the ttl.
+  await new Promise((resolve) => setTimeout(resolve, 1_300));
+  ok(lock.held && lock.remaining() < 4_000, `${lock.remaining()}`);
+});

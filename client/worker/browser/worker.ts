@@ -3,7 +3,7 @@
  *
  * @module
  */
-import { RUNTIME_CLOCK } from "../../clock.ts";
+import { STEADY_CLOCK } from "../../clock.ts";
 import { unsupported } from "../../transport/transport.ts";
 import { webSocketOpener } from "../../transport/websocket.ts";
 import type { Order, Report } from "../messages.ts";
@@ -28,5 +28,5 @@ new RenewalWorker({
       ? Promise.resolve(webSocketOpener(address, signal))
       : Promise.reject(unsupported("this runtime cannot open sockets"));
   },
-  clock: RUNTIME_CLOCK,
+  clock: STEADY_CLOCK,
 });

@@ -669,7 +669,7 @@ Deno.test("[P-15] Client resumes a session of a cluster that seems to have nothi
   await client.close();
 });
 
-Deno.test("[I-18] Client keeps a session that its first daemon does not know while another one may have taken it", async () => {
+Deno.test("Client believes its own daemon that a session is gone, as after a kick, though another one has not answered", async () => {
   const opened = await openClient({ grace: GRACE_MS }, TWO);
   const { client, network, clock, server } = opened;
   const lock = await grantedLock(opened, "a");
@@ -677,19 +677,13 @@ Deno.test("[I-18] Client keeps a session that its first daemon does not know whi
     while (network.dialled.at(-1)?.address !== address) await clock.advance(10);
     return network.server;
   };
-  const refuse = async (address: string) => {
-    const asked = await next(address);
-    asked.refuse(asked.take("hello").id, "SESSION_GONE");
-    await settle();
-  };
   network.faults.set("one", REFUSED);
   server.cut();
   (await next("two")).cut();
   network.faults.clear();
-  await refuse("one");
-  ok(lock.held);
-  await refuse("two");
-  await refuse("one");
+  const own = await next("one");
+  own.refuse(own.take("hello").id, "SESSION_GONE");
+  await settle();
   equal(lock.held, false);
   await client.close();
 });

@@ -200,6 +200,18 @@ Deno.test("A worker's confirmation counts from when its renewal was sent, by the
   equal(lock.remaining(), 750);
 });
 
+Deno.test("A worker's confirmations count in full again after a sleep that the client has noticed", async () => {
+  const stage = new Stage();
+  const client = await stage.connect();
+  const lock = await grantedLock({ client, network: stage.network }, "a", { ttl: 10_000 });
+  await settle();
+  stage.clock.stall(5_000);
+  await stage.fly(100);
+  stage.isStalled = true;
+  await stage.fly(20_000);
+  ok(lock.remaining() > 7_000, `${lock.remaining()}`);
+});
+
 Deno.test("A lock that was released is not renewed any more, and its place in the shared memory serves another one", async () => {
   const stage = new Stage();
   const client = await stage.connect();
@@ -381,4 +393,13 @@ Deno.test("[P-18] Renewals confirms the server's word as sent earlier, when it i
   deepEqual(confirmed, [["validity", 2_000], ["validity", 1_000]]);
   renewals.take(`{"id":${sent[2]!.id},"ok":true}`);
   deepEqual(confirmed.at(-1), ["validity", -2_000], "nothing was said");
+});
+
+Deno.test("[P-18] Renewals asks again after a quarter of the time for which the server has vouched last", async () => {
+  const { clock, sent, renewals } = setUp();
+  renewals.keep("validity", 8_000);
+  await clock.advance(2_000);
+  renewals.take(`{"id":${sent[0]!.id},"ok":true,"validFor":1000}`);
+  await clock.advance(250);
+  equal(sent.length, 2);
 });
