@@ -155,7 +155,7 @@ export class Daemon {
       limits,
       log: throttled,
       turn: (work) => this.#connections.turn(work),
-      serve: (client, work) => void this.#connections.serve(client, work),
+      serve: (client, work, afterMs) => this.#connections.serve(client, work, afterMs),
       operation: this.#operation(),
       apiKey: config.apiKey,
       newWord: () => randomText(WORD_BYTES),

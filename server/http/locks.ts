@@ -31,6 +31,9 @@ import { type Client, httpShare } from "../transport/connections.ts";
 import { badRequest, Refusal } from "./problem.ts";
 import type { HttpClient, RestAcquire } from "./request.ts";
 
+/** For how long the sending of an answer counts in the share of its client, in milliseconds. */
+const ANSWER_MS = 0.2;
+
 export interface HttpLocksParts extends HttpSessionParts {
   readonly limits: { readonly httpLocksMax: number; readonly idempotencyKeysMax: number };
   /** Bytes that cannot be guessed, for {@link LockKeys}. */
@@ -120,6 +123,8 @@ export class HttpLocks {
       // loop.
       if (waits) await new Promise((resolve) => setTimeout(resolve, 0));
     } finally {
+      // Thousands of waits may end at once.
+      if (waits) await this.#parts.serve(httpShare(caller.account), () => {}, ANSWER_MS);
       signal.removeEventListener("abort", leave);
     }
     if (isAsking) entry.askers--;
@@ -296,9 +301,9 @@ export class HttpLocks {
 
   #newSession(client: HttpClient, terms: HttpSessionTerms): HttpSession {
     const session = new HttpSession(this.#parts, client, (lost) => {
-      for (const entry of [...this.#locks.get(session.id)?.values() ?? []]) {
-        if (lost === "all" || lost === entry.request) this.#forget(entry);
-      }
+      const all = this.#locks.get(session.id);
+      const ended = lost === "all" ? [...all?.values() ?? []] : [all?.get(`${session.id}.${lost}`)];
+      for (const entry of ended) if (entry) this.#forget(entry);
     }, terms);
     return session;
   }
@@ -405,8 +410,8 @@ export interface HttpSessionParts {
    * throw.
    */
   readonly turn: (work: () => void) => void;
-  /** Does the same in the share of the time of a client, at once or later. */
-  readonly serve: (client: Client, work: () => void) => void;
+  /** Does the same in the share of the time of a client, at once or later: see `Scheduler.run`. */
+  readonly serve: (client: Client, work: () => void, afterMs?: number) => Promise<void> | undefined;
 }
 
 export interface HttpSessionTerms {
@@ -538,7 +543,7 @@ export class HttpSession implements SessionListener {
     const isVital = "lock" in question && question.op !== "convert";
     // Bound, so that it stays in the trace of its request.
     const work = AsyncLocalStorage.bind(() => this.#session?.do({ ...question, id: request } as Command));
-    this.#parts.serve(httpShare(this.#account, { isVital }), work);
+    void this.#parts.serve(httpShare(this.#account, { isVital }), work);
     return promise;
   }
 
@@ -560,8 +565,7 @@ export class HttpSession implements SessionListener {
   /** Returns the lock with the id of its acquire; undefined when that has ended. */
   holding(request: number): HeldLock | undefined {
     const session = this.#session;
-    return session &&
-      this.#parts.sessions.store.holdingsOf(session.id).locks.find(({ lock }) => lock === request);
+    return session && this.#parts.sessions.store.holdingOf(session.id, request);
   }
 
   /** Ends the session with all its locks and waits; does nothing when it has ended. */

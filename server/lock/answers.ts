@@ -565,7 +565,9 @@ export function* locksToYield(
       const key = `${holder.mode} ${name} ${pathAt(wanted, name)}`;
       const waiters = firstTwo.getOrInsertComputed(key, () => waitersFor(holder).take(2).toArray());
       const waiter = waiters.find((place) => place !== holder);
-      if (waiter) yield [holder, waiter];
+      if (!waiter) continue;
+      yield [holder, waiter];
+      break;
     }
   }
 }

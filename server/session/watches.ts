@@ -348,6 +348,7 @@ export class Watches {
   #tellAll(watcher: Watcher): number {
     const first = Math.max(0, watcher.toldCount - this.#forgottenCount);
     watcher.toldCount = this.#count;
+    if (watcher.watches.values().every(({ isBehind }) => isBehind)) return 0;
     for (let index = first; index < this.#happenings.length; index++) {
       const happening = this.#happenings[index] as Happening;
       let mayHear: boolean | undefined;
@@ -419,10 +420,11 @@ export class Watches {
       watch.isBehind = false;
       this.#follow(watch);
       tell({ type: "resync", session, watch: id, seq: ++watch.seq });
+      if (this.#goesOnLater()) break;
     }
   }
 
-  /** Whether this turn has taken long: then {@link #resync} is due again. A session may have many locks. */
+  /** Whether this turn has taken long: then {@link #resync} is due again. */
   #goesOnLater(): boolean {
     const isLate = this.#options.timers.isLate(this.#nowMs);
     if (isLate) this.#catchUpMs = this.#nowMs;

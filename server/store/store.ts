@@ -116,6 +116,8 @@ export interface Store {
 
   /** Returns the present locks and waiting requests of a session. */
   holdingsOf(session: SessionId): Holdings;
+  /** Returns one of these locks, without a look at the others. */
+  holdingOf(session: SessionId, lock: number): HeldLock | undefined;
   /** Returns the same with their times, for metrics. */
   continuedOf(session: SessionId): readonly ContinuedRequest[];
   /** Returns the ids of the converts of a lock that are not decided. */

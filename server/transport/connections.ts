@@ -328,8 +328,8 @@ export class Connections {
   }
 
   /** Runs a turn for a request of a peer, when it is scheduled; see {@link Scheduler.run}. */
-  serve(client: Client, work: () => void): Promise<void> | undefined {
-    return this.scheduler.run(client, () => this.turn(work));
+  serve(client: Client, work: () => void, afterMs = 0): Promise<void> | undefined {
+    return this.scheduler.run(client, () => this.turn(work), afterMs);
   }
 
   /** Resolves when there is time for the TLS handshake of a peer. Returns undefined when that is now. */

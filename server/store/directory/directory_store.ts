@@ -311,6 +311,11 @@ export class DirectoryStore extends LockTable implements Store {
     return { locks, waiting: waiting.sort((a, b) => a - b) };
   }
 
+  holdingOf(session: SessionId, lock: number): HeldLock | undefined {
+    const held = this.lockOf({ session, lock });
+    return held && heldLock(held, this.#epochMs);
+  }
+
   continuedOf(session: SessionId): ContinuedRequest[] {
     return this.sessions.get(session)?.continued() ?? [];
   }

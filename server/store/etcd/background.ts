@@ -7,6 +7,8 @@
 
 /** How often the pause between two attempts is doubled at most. */
 const REST_DOUBLINGS_MAX = 5;
+/** After so many tasks that are paced, the sockets have a turn. */
+const PACED_MAX = 64;
 
 /** The background tasks of one store. */
 export class BackgroundWork {
@@ -15,6 +17,8 @@ export class BackgroundWork {
   readonly #onBroken: (error: unknown) => void;
   readonly #running = new Set<Promise<unknown>>();
   readonly #pauses = new Set<() => void>();
+  #paced = Promise.resolve();
+  #pacedCount = 0;
 
   /** `restMs` is the first pause; `onBroken` is called with internal errors. */
   constructor(restMs: number, onBroken: (error: unknown) => void) {
@@ -55,6 +59,11 @@ export class BackgroundWork {
       const timer = setTimeout(done, ms);
       this.#pauses.add(done);
     });
+  }
+
+  /** Resolves in the order of the calls, with pauses: thousands of tasks may be able to go on at once. */
+  pace(): Promise<void> {
+    return this.#paced = this.#paced.then(() => ++this.#pacedCount % PACED_MAX ? undefined : this.pause(1));
   }
 
   /** Resolves when no task is running. */

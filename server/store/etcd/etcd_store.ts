@@ -22,6 +22,7 @@ import { EXPLAIN_NAMES_MAX, WHO_PARTIES_MAX } from "../../../client/protocol/lim
 import type {
   ClientProfile,
   Guarantee,
+  HeldLock,
   LossReason,
   LostLock,
   Party,
@@ -295,7 +296,7 @@ export class EtcdStore implements Store {
     // Requests that will wait are sent in the order of their arrival, even if they do not conflict.
     const willWait = waitMs > 0 && this.#freeNames(request).length < request.enough;
     const sending = { names: request.names, mode: willWait ? "EX" : mode } as const;
-    const turn = this.#order.enter(sending);
+    const turn = this.#order.enter(sending)?.then(() => this.#work.pace());
     this.#sessions.begin(session);
     void this.#queue(request, async () => {
       try {
@@ -570,7 +571,10 @@ export class EtcdStore implements Store {
     const reply = this.#owe({ session, request }, "release all");
     const locks = [...this.#sessions.all.get(session)?.requests.values() ?? []]
       .filter(({ state, id }) => state === "held" && id < request);
-    const { held = [], spared = [] } = Object.groupBy(locks, ({ id }) => stays?.(id) ? "spared" : "held");
+    // What an earlier one of these commands releases is only waited for: a client may send thousands.
+    const earlier = new Set(locks.map(({ releasedWithAll }) => releasedWithAll));
+    const rest = locks.filter(({ releasedWithAll }) => !releasedWithAll);
+    const { held = [], spared = [] } = Object.groupBy(rest, ({ id }) => stays?.(id) ? "spared" : "held");
     const release = async () => {
       const groups: Promise<number>[] = [];
       for (const locks of this.#grouped(held)) {
@@ -578,11 +582,12 @@ export class EtcdStore implements Store {
       }
       const released = await Promise.all(groups);
       // The notes that others are kept.
-      await Promise.all(spared.map(({ pending }) => pending));
+      await Promise.all([...spared.map(({ pending }) => pending), ...earlier]);
       const count = released.reduce((sum, each) => sum + each, kept);
       this.#give(reply, { type: "released-all", session, request, locks: count });
     };
-    void this.#work.run(release());
+    const released = this.#work.run(release());
+    for (const lock of held) lock.releasedWithAll = released;
   }
 
   /** Divides locks into groups whose keys one transaction can delete. */
@@ -1487,6 +1492,12 @@ export class EtcdStore implements Store {
     };
   }
 
+  holdingOf(id: SessionId, lock: number): HeldLock | undefined {
+    this.checkSession(id, this.#now);
+    const request = this.#find(id, lock);
+    return request?.state === "held" ? heldLock(request, this.#epochMs) : undefined;
+  }
+
   continuedOf(id: SessionId): ContinuedRequest[] {
     return this.#mirror.sessions.get(id)?.locks.continued() ?? [];
   }
@@ -1908,7 +1919,9 @@ export class EtcdStore implements Store {
           // The change that blocked it will reach the mirror soon.
           await this.#work.rest(attempt);
           // One that takes any of several names may be first at another one by now.
-          const isFirst = placesOf(waiter).some(({ resource }) => [...grantable(resource)].includes(waiter));
+          const isFirst = placesOf(waiter).some(({ resource }) =>
+            grantable(resource).some((one) => one === waiter)
+          );
           promotion = isFirst ? this.#mirror.promotionOf(waiter) : undefined;
         }
         session.promoting.delete(mark);

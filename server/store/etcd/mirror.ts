@@ -197,7 +197,7 @@ export class Mirror {
       ? [place]
       : waiter.enough === waiter.places.length
       ? waiter.places
-      : freePlaces(waiter, leaving).slice(0, waiter.enough);
+      : waiter.places.filter((place) => isFree(place, leaving)).slice(0, waiter.enough);
     return {
       lease: entry.lease,
       value,
@@ -550,30 +550,37 @@ export function* grantable(resource: Resource, leaving?: LockRequest): Generator
   for (const place of queue.inOrder()) {
     const { mode, request } = place;
     const isAlone = request.places.length === 1;
-    if (
-      (CONFLICTS[mode] & ahead) === 0 && (isAlone || freePlaces(request, leaving).length >= request.enough)
-    ) {
-      yield request;
-    }
+    if ((CONFLICTS[mode] & ahead) === 0 && (isAlone || hasEnough(request, leaving))) yield request;
     ahead |= MODE_BIT[mode];
     if (allConflict(queue.modes, ahead)) return;
   }
 }
 
-/** Returns the places at which nothing blocks a waiter, once `leaving` has ended. */
-function freePlaces({ places, arrival }: LockRequest, leaving?: LockRequest): Place[] {
-  return places.filter(({ resource, mode }) => {
-    const modes = heldModes(resource, leaving) | resource.convertingModes;
-    return (CONFLICTS[mode] & modes) === 0 && !resource.queue?.conflictsBefore(mode, arrival);
-  });
+/** Places that were enough to block a wait for several names when it was looked at last. */
+const blockedAt = new WeakMap<LockRequest, readonly Place[]>();
+
+/** Whether enough places of a waiter are free. It is asked at each of its names, and after each change. */
+function hasEnough(request: LockRequest, leaving?: LockRequest): boolean {
+  if (blockedAt.get(request)?.every((place) => !isFree(place, leaving))) return false;
+  const spare = request.places.length - request.enough;
+  const blocked = request.places.filter((place) => !isFree(place, leaving));
+  if (blocked.length > spare) blockedAt.set(request, blocked.slice(0, spare + 1));
+  return blocked.length <= spare;
+}
+
+/** Whether nothing blocks a waiter at a name, once `leaving` has ended. */
+function isFree({ resource, mode, request: { arrival } }: Place, leaving?: LockRequest): boolean {
+  const modes = heldModes(resource, leaving) | resource.convertingModes;
+  return (CONFLICTS[mode] & modes) === 0 && !resource.queue?.conflictsBefore(mode, arrival);
 }
 
 /** Returns the modes in which a name is held, without a request that ends and a place that is converted. */
 function heldModes(resource: Resource, leaving?: LockRequest, converted?: Place): number {
   const own = leaving?.places.find((place) => place.resource === resource);
-  const gone = [...new Set([own, converted])].flatMap((place) => place?.mode ?? []);
-  const isGone = (mode: Mode) => gone.filter((other) => other === mode).length === resource.countOf(mode);
-  return gone.filter(isGone).reduce((modes, mode) => modes & ~MODE_BIT[mode], resource.heldModes);
+  const [one, other] = [own?.mode, converted === own ? undefined : converted?.mode];
+  const count = one === other ? 2 : 1;
+  const gone = (mode?: Mode) => mode && resource.countOf(mode) === count ? MODE_BIT[mode] : 0;
+  return resource.heldModes & ~(gone(one) | gone(other));
 }
 
 /** Keys of one page of a list. */

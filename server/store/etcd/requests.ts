@@ -22,7 +22,7 @@ import type { Mode } from "../../../client/protocol/modes.ts";
 import type { Timed } from "../../base/deadlines.ts";
 import { type LockTableLimits, refuseWaits, termsOf, wallTime } from "../../lock/answers.ts";
 import type { Acquire, Command, Effect, Granted, Refused } from "../../lock/commands.ts";
-import { allConflict, CONFLICTS, covers, MODE_BIT } from "../../lock/mode.ts";
+import { compatible, covers } from "../../lock/mode.ts";
 import { sortNames } from "../../lock/paths.ts";
 import { WARNING_SHARE } from "../../lock/request.ts";
 import { named } from "../../lock/slots.ts";
@@ -66,6 +66,8 @@ export class LocalRequest implements Timed {
   isKept = false;
   /** Whether it is being released or withdrawn: changes in the cluster are then ignored. */
   isLeaving = false;
+  /** The work of the `releaseAll` that releases it. */
+  releasedWithAll: Promise<unknown> | undefined = undefined;
   /** The answer if etcd does not say in time whether the request was withdrawn. */
   refusal: Effect | undefined = undefined;
   /** The revision at which its waits were created. */
@@ -282,36 +284,50 @@ export function convertsOf(session: EtcdSession | undefined): Reply[] {
   return [...begun, ...queuedConverts(session)];
 }
 
-const LOCKING = MODE_BIT.CR | MODE_BIT.CW | MODE_BIT.PR | MODE_BIT.PW | MODE_BIT.EX;
-
 /** A transaction for some names that was sent, or has to wait for others. */
 export interface Sending {
   readonly names: readonly string[];
   /** No transaction with a conflicting mode overtakes it. */
   readonly mode: Mode;
-  /** Sends it; absent when it was sent, or does not wait. */
-  go?: (() => void) | undefined;
+}
+
+/** The transactions for one name in one mode, in their order. */
+interface Line {
+  /** All, each with its number. */
+  readonly all: Map<Sending, number>;
+  /** Those that wait at this name, each with what to call when that is over. */
+  readonly waiting: Map<number, () => void>;
 }
 
 /**
  * The order in which this daemon sends requests for a name to etcd. An acquire is sent when no earlier one
  * that conflicts with it is unanswered: otherwise it could overtake that one in the queue of the cluster, or
- * a release.
+ * a release. Only the first of each mode is looked at, since tens of thousands may wait.
  */
 export class SendOrder {
-  readonly #queues = new Map<string, Set<Sending>>();
+  readonly #queues = new Map<string, Map<Mode, Line>>();
+  #count = 0;
 
   /** Queues an acquire, and resolves when it may be sent; undefined: at once. */
   enter(sending: Sending): Promise<void> | undefined {
     this.join(sending);
-    if (this.#isFirst(sending)) return undefined;
-    return new Promise((resolve) => sending.go = resolve);
+    const { names, mode } = sending;
+    const queues = names.map((name) => this.#queues.get(name)!)
+      .filter((queue) => !isFirst(queue, mode, this.#count));
+    let left = queues.length;
+    if (left === 0) return undefined;
+    return new Promise((resolve) => {
+      for (const queue of queues) queue.get(mode)!.waiting.set(this.#count, () => --left === 0 && resolve());
+    });
   }
 
   /** Adds a transaction that does not wait itself, but for which later acquires have to wait. */
   join(sending: Sending): void {
+    this.#count++;
     for (const name of sending.names) {
-      this.#queues.getOrInsertComputed(name, () => new Set()).add(sending);
+      this.#queues.getOrInsertComputed(name, () => new Map())
+        .getOrInsertComputed(sending.mode, () => ({ all: new Map(), waiting: new Map() }))
+        .all.set(sending, this.#count);
     }
   }
 
@@ -319,31 +335,24 @@ export class SendOrder {
   leave(sending: Sending): void {
     for (const name of sending.names) {
       const queue = this.#queues.get(name);
-      queue?.delete(sending);
-      if (queue?.size === 0) this.#queues.delete(name);
-      else if (queue) this.#advance(queue);
+      const own = queue?.get(sending.mode)?.all;
+      if (!queue || !own?.delete(sending)) continue;
+      if (own.size === 0) queue.delete(sending.mode);
+      if (queue.size === 0) this.#queues.delete(name);
+      for (const [mode, { waiting }] of queue) {
+        for (const [number, go] of waiting) {
+          if (!isFirst(queue, mode, number)) break;
+          waiting.delete(number);
+          go();
+        }
+      }
     }
   }
+}
 
-  #advance(queue: Set<Sending>): void {
-    let ahead = 0;
-    for (const sending of queue) {
-      if (sending.go && (CONFLICTS[sending.mode] & ahead) === 0 && this.#isFirst(sending)) {
-        sending.go();
-        sending.go = undefined;
-      }
-      ahead |= MODE_BIT[sending.mode];
-      if (allConflict(LOCKING, ahead)) return;
-    }
-  }
-
-  #isFirst(sending: Sending): boolean {
-    return sending.names.every((name) => {
-      for (const other of this.#queues.get(name) ?? []) {
-        if (other === sending) return true;
-        if (CONFLICTS[sending.mode] & MODE_BIT[other.mode]) return false;
-      }
-      return true;
-    });
-  }
+/** Whether no transaction before that with this number conflicts with its mode. */
+function isFirst(queue: ReadonlyMap<Mode, Line>, mode: Mode, number: number): boolean {
+  return queue.entries().every(([other, { all }]) =>
+    compatible(mode, other) || all.values().next().value! >= number
+  );
 }

@@ -1,6 +1,6 @@
 // HTTP locks in the moments that a request over a socket cannot be made to hit, their keys and their
 // repetitions. The clock is a number, clients are abort signals.
-import { deepEqual, equal, match, notEqual, rejects, throws } from "node:assert/strict";
+import { deepEqual, equal, fail, match, notEqual, rejects, throws } from "node:assert/strict";
 import { inspect } from "node:util";
 import { AssertionError } from "../../../../server/base/assert.ts";
 import {
@@ -17,6 +17,7 @@ import {
 import { Refusal } from "../../../../server/http/problem.ts";
 import type { RestAcquire } from "../../../../server/http/request.ts";
 import { OPEN_ACCESS } from "../../../../server/session/access.ts";
+import { eventually } from "../../../support/eventually.ts";
 import { PartialAccess } from "../../../support/partial_access.ts";
 import { Ear, SessionBench } from "../../../support/session_bench.ts";
 
@@ -26,8 +27,12 @@ class LockBench extends SessionBench {
   readonly parts: HttpSessionParts = {
     sessions: this.sessions,
     turn: (work) => work(),
-    serve: ({ conversation }, work) =>
-      this.lines ? this.lines.push({ share: conversation.account, work }) : work(),
+    serve: ({ conversation }, work) => {
+      if (!this.lines) return void work();
+      const { promise, resolve } = Promise.withResolvers<void>();
+      this.lines.push({ share: conversation.account, work: () => resolve(work()) });
+      return promise;
+    },
   };
   readonly locks = new HttpLocks({
     ...this.parts,
@@ -345,6 +350,21 @@ Deno.test("[P-86] what keeps a lock or ends its work has a share of its own, and
   session.ask("released", { op: "release", lock });
   const shares = bench.lines.map(({ share }) => share);
   deepEqual(shares.map((share) => shares.indexOf(share)), [0, 0, 2, 2, 2]);
+});
+
+Deno.test("[P-86] a wait is answered in its client's turn, and without a look at the session's other locks", async () => {
+  using bench = new LockBench();
+  const first = await bench.ask().lock;
+  let second: HttpLock | undefined;
+  const waited = bench.ask().lock.then((lock) => second = lock);
+  await bench.locks.release(first);
+  bench.lines = [];
+  await eventually("it waits for its turn", () => bench.lines?.length === 1);
+  equal(second, undefined);
+  bench.lines[0]!.work();
+  const { session, request } = await waited;
+  bench.store.holdingsOf = () => fail("all locks of the session were listed");
+  equal(session.holding(request)?.mode, "EX");
 });
 
 Deno.test("[P-86] a read whose client has left before its turn is not carried out", async () => {

@@ -754,6 +754,15 @@ Deno.test("[P-53] [P-86] the search for whom to tell of grows with the locks and
   }
 });
 
+Deno.test("[P-53] a holder that is back is told once of a lock, however many of its names are waited for", () => {
+  const bench = new LockBench();
+  bench.open("a", "b");
+  for (const session of ["a", "b"]) bench.acquire(session, 1, "EX", { names: ["x", "y"], yieldNotice: true });
+  bench.effects = [];
+  bench.table.tellOfWaiters("a" as SessionId);
+  equal(bench.effects.length, 1);
+});
+
 Deno.test("[P-53] of two equal locks, the one that is being converted is not told of itself", () => {
   const bench = new LockBench();
   bench.open("a", "b");

@@ -398,3 +398,15 @@ Deno.test("[P-31] a cancel ends a watch, and a request of the same id all the sa
   session.do({ id: 9, op: "cancel", request: 7 });
   deepEqual(ear.heard, ["watching", "granted", "cancelled", "watching", "cancelled", "cancelled"]);
 });
+
+Deno.test("[P-87] watches that have missed events are told so in turns when that takes long", () => {
+  const bench = new Bench();
+  for (const session of [A, B]) bench.watches.begin(session, 1, "x");
+  bench.take();
+  bench.watches.missed(0);
+  bench.timers.isLate = () => true;
+  for (const count of [1, 1, 0]) {
+    bench.timers.run(CATCH_UP_INTERVAL_MS);
+    equal(bench.take().length, count);
+  }
+});

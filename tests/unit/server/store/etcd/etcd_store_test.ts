@@ -9,6 +9,8 @@ import type { EtcdCalls, Transaction } from "../../../../../server/store/etcd/ca
 import type { EtcdStore } from "../../../../../server/store/etcd/etcd_store.ts";
 import { CallLimiter } from "../../../../../server/store/etcd/grpc_calls.ts";
 import type { SessionId } from "../../../../../server/store/store.ts";
+import type { Acquire } from "../../../../../server/lock/commands.ts";
+import { WaitQueue } from "../../../../../server/lock/queue.ts";
 import { slotNames } from "../../../../../server/lock/slots.ts";
 import { FakeEtcd } from "../../../../support/fake_etcd.ts";
 import { breathe, said, steps, turnsPass } from "../../../../support/stage_steps.ts";
@@ -572,4 +574,59 @@ Deno.test("[P-43] EtcdStore does not carry out later what it has refused, since 
   const before = stage.etcd.transactions;
   await stage.settle();
   equal(stage.etcd.transactions - before, 1);
+});
+
+/** Has session `a` of the first store ask for locks, and returns that store. */
+function askMany(stage: FakeEtcdStage, wishes: readonly Pick<Acquire, "names" | "mode" | "waitMs">[]) {
+  const [store, session] = [stage.stores[0]!, "a" as SessionId];
+  store.openSession(session, undefined, 0);
+  for (const [index, wish] of wishes.entries()) store.acquire({ session, request: index + 1, ...wish }, 0);
+  return { store, session };
+}
+
+Deno.test("[P-86] EtcdStore lets the event loop go on between requests that have waited to be sent", async () => {
+  await using stage = new FakeEtcdStage();
+  const wish = { names: ["x"], mode: "PR", waitMs: 0 } as const;
+  askMany(stage, [{ ...wish, mode: "EX", waitMs: 1_000 }, ...Array(300).fill(wish)]);
+  let most = 0;
+  for (let seen = 0; seen < 301; seen = stage.effects.length) {
+    await turnsPass(1);
+    most = Math.max(most, stage.effects.length - seen);
+  }
+  ok(most < 200, `${most} in one turn`);
+});
+
+Deno.test("[P-86] EtcdStore looks first where a wait for several names was blocked before", async () => {
+  await using stage = new FakeEtcdStage();
+  const names = Array.from({ length: 20 }, (_, index) => `x${index}`);
+  const wait = { names: [...names, "z"], mode: "PR", waitMs: Infinity } as const;
+  const locks = [names, ["z"]].map((names) => ({ names, mode: "EX", waitMs: 0 } as const));
+  const { store, session } = askMany(stage, [...locks, ...Array(10).fill(wait)]);
+  await stage.settle();
+  const { conflictsBefore } = WaitQueue.prototype;
+  let looks = 0;
+  WaitQueue.prototype.conflictsBefore = function (...asked) {
+    return looks++, conflictsBefore.apply(this, asked);
+  };
+  try {
+    store.release({ session, request: 99, lock: 1 });
+    await stage.settle();
+  } finally {
+    WaitQueue.prototype.conflictsBefore = conflictsBefore;
+  }
+  // A few times at each place of each wait; not once more for each of its names.
+  ok(looks < 5 * 10 * names.length, `${looks}`);
+});
+
+Deno.test("[P-45] EtcdStore answers a releaseAll after one that is under way, and counts no lock twice", async () => {
+  await using stage = new FakeEtcdStage();
+  const { store, session } = askMany(stage, Array(3).fill({ names: ["x"], mode: "PR", waitMs: 0 }));
+  await stage.settle();
+  stage.effects = [];
+  for (const request of [10, 11]) store.releaseAll(session, request);
+  await stage.settle();
+  deepEqual(stage.effects.map((one) => one.type === "released-all" && [one.request, one.locks]), [[10, 3], [
+    11,
+    0,
+  ]]);
 });

@@ -1,4 +1,5 @@
-import { deepEqual, equal } from "node:assert/strict";
+import fc from "fast-check";
+import { deepEqual, equal, ok } from "node:assert/strict";
 import { type Mode, MODES } from "../../../../../client/protocol/modes.ts";
 import { compatible } from "../../../../../server/lock/mode.ts";
 import type { Comparison } from "../../../../../server/store/etcd/calls.ts";
@@ -102,4 +103,43 @@ Deno.test("SendOrder lets one of several names go when nothing is before it at a
   deepEqual(order.gone, ["a", "b", "c"]);
   await order.leave("c");
   deepEqual(order.gone, ["a", "b", "c", "d"]);
+});
+
+Deno.test("[I-16] SendOrder sends exactly what no earlier one conflicts with, whatever comes and leaves", async () => {
+  const step = fc.record({
+    names: fc.subarray(["x", "y", "z"], { minLength: 1 }),
+    mode: fc.constantFrom(...MODES),
+    leaving: fc.option(fc.nat()),
+  });
+  await fc.assert(fc.asyncProperty(fc.array(step, { maxLength: 30, size: "max" }), async (steps) => {
+    const order = new SendOrder();
+    const sent = new Set<Sending>();
+    let all: Sending[] = [];
+    for (const { leaving, ...sending } of steps) {
+      const gone = leaving === null ? undefined : [...sent][leaving % sent.size];
+      all = [...all.filter((one) => one !== gone), sending];
+      if (gone && sent.delete(gone)) order.leave(gone);
+      void Promise.resolve(order.enter(sending)).then(() => sent.add(sending));
+      await Promise.resolve();
+      const isFree = ({ names, mode }: Sending, index: number) =>
+        all.slice(0, index).every((one) =>
+          compatible(mode, one.mode) || !one.names.some((name) => names.includes(name))
+        );
+      deepEqual(all.map((one) => sent.has(one)), all.map(isFree));
+    }
+  }));
+});
+
+Deno.test("[P-86] SendOrder looks at each of many a few times, not once for each other one", () => {
+  const order = new SendOrder();
+  let looks = 0;
+  const all = Array.from({ length: 500 }, (_, index): Sending => ({
+    names: ["x"],
+    get mode() {
+      return looks++, index === 0 ? "EX" : "PR";
+    },
+  }));
+  for (const sending of all) void order.enter(sending);
+  for (const sending of all) order.leave(sending);
+  ok(looks < 10 * all.length, `${looks}`);
 });
