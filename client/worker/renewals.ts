@@ -78,7 +78,8 @@ export class RenewalWorker {
     const held: Held = {
       abort: new AbortController(),
       renewals: new Renewals({
-        clock,
+        // The client's time, with the offset of that moment: a later one may have a sleep in it.
+        clock: { now: () => clock.now() + this.#offsetMs, after: (ms, run) => clock.after(ms, run) },
         send: (frame) => held.transport?.send(frame),
         confirm: (lease, sentMs) => this.#confirm(id, lease, sentMs),
       }),
@@ -138,12 +139,11 @@ export class RenewalWorker {
   }
 
   #confirm(id: ConnectionId, lease: LeaseId, sentMs: number): void {
-    const clientMs = sentMs + this.#offsetMs;
     const slot = this.#connections.get(id)?.slots.get(lease);
     if (slot === undefined || this.#memory === undefined) {
-      return this.#options.port.post({ is: "confirmed", id, lease, sentMs: clientMs });
+      return this.#options.port.post({ is: "confirmed", id, lease, sentMs });
     }
-    Atomics.store(this.#memory, slot, BigInt(Math.floor(clientMs * 1_000)));
+    Atomics.store(this.#memory, slot, BigInt(Math.floor(sentMs * 1_000)));
   }
 }
 

@@ -212,6 +212,21 @@ Deno.test("A worker's confirmations count in full again after a sleep that the c
   ok(lock.remaining() > 7_000, `${lock.remaining()}`);
 });
 
+Deno.test("[I-12] A renewal that the worker sent before a sleep, and is answered after it, is as old as that", async () => {
+  const stage = new Stage();
+  const client = await stage.connect();
+  const lock = await grantedLock({ client, network: stage.network }, "a", { ttl: 10_000 });
+  await settle();
+  await stage.workerClock.advance(2_500);
+  const { server } = stage.network;
+  const { id } = server.take("renew");
+  stage.clock.stall(20_000);
+  client.who("b").catch(() => {});
+  await settle();
+  server.say({ id, ok: true, lock: lock.id });
+  equal(lock.held, false);
+});
+
 Deno.test("A lock that was released is not renewed any more, and its place in the shared memory serves another one", async () => {
   const stage = new Stage();
   const client = await stage.connect();
