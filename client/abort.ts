@@ -5,6 +5,10 @@
  * @module
  */
 
+// Here, since all that is disposable imports this. Some browsers and sandboxes (jest 29) lack the symbol, and
+// a program's own polyfill may come after the library. The key is the one that esbuild falls back to.
+if (!Symbol.asyncDispose) Reflect.set(Symbol, "asyncDispose", Symbol.for("Symbol.asyncDispose"));
+
 /** The functions to call when one signal aborts. */
 class Listeners extends Set<() => void> {
   handleEvent(): void {

@@ -124,7 +124,7 @@ function moveComments(declarations: string): string {
  */
 function nameLibraries(declarations: string): string {
   if (!/\bAsyncDisposable\b|\bSymbol\.asyncDispose\b/.test(declarations)) return declarations;
-  return `/// <reference lib="esnext.disposable" />\n${declarations}`;
+  return `/// <reference lib="es2020" />\n/// <reference lib="esnext.disposable" />\n${declarations}`;
 }
 
 /**

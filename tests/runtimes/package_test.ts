@@ -185,6 +185,22 @@ Deno.test("require gives the client also where Node cannot require a module", as
   deepEqual(JSON.parse(output), { code: "BUSY", isSame: true });
 });
 
+Deno.test("locks can be disposed of where Symbol.asyncDispose is missing, as under jest 29 on Node 20", async () => {
+  const { path } = project!;
+  await using daemon = await openDaemon();
+  await Deno.writeTextFile(`${path}/sandboxed.cjs`, SANDBOXED);
+  const output = await runProgram("node", ["sandboxed.cjs"], { cwd: path, env: { DAEMON: daemon.url } });
+  deepEqual(JSON.parse(output), { error: "mine", held: false });
+});
+
+Deno.test("the types compile for a target as old as es2017, without those of Node", async () => {
+  const { path } = project!;
+  await Deno.writeTextFile(`${path}/old.ts`, `export { connect } from "@distrilock/client";`);
+  const compilerOptions = { target: "es2017", moduleResolution: "node10", types: [], noEmit: true };
+  await Deno.writeTextFile(`${path}/old.json`, JSON.stringify({ compilerOptions, files: ["old.ts"] }));
+  await runProgram("node", [`${packages}/typescript52/bin/tsc`, "-p", "old.json"], { cwd: path });
+});
+
 Deno.test("jest, ts-jest and vitest run programs that take locks", async () => {
   const { path } = project!;
   await using daemon = await openDaemon();
@@ -325,6 +341,24 @@ const { connect, LockError } = require("@distrilock/client");
   console.log(JSON.stringify({ code: error.code, isSame: error instanceof LockError }));
   await client.close();
 })();
+`;
+
+/** Node 20 has the symbol only in its first context. The program's polyfill comes after the library. */
+const SANDBOXED = `
+const text = require("node:fs").readFileSync(require.resolve("@distrilock/client"), "utf8");
+const globals = { AbortController, AbortSignal, Buffer, TextDecoder, TextEncoder, URL, console, process };
+const timers = { clearTimeout, performance, queueMicrotask, setTimeout };
+
+require("node:vm").runInNewContext(text + \`
+Symbol.asyncDispose ??= Symbol();
+(async () => {
+  const own = await module.exports.connect(process.env.DAEMON);
+  const error = await own.request("a", () => Promise.reject("mine")).catch(String);
+  const lock = await own.acquire("a", { wait: 0 });
+  await lock[Symbol.asyncDispose]();
+  console.log(JSON.stringify({ error, held: lock.held }));
+  await own[Symbol.asyncDispose]();
+})();\`, { ...globals, ...timers, module: {}, require, __filename, __dirname });
 `;
 
 const TEST = `
