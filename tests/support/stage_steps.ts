@@ -55,3 +55,23 @@ export function said(stage: StoreStage): string[] {
   stage.effects = [];
   return words.sort();
 }
+
+/** Returns how often a method is called during `work`: a measure of time that no machine changes. */
+export async function countCalls<T>(
+  prototype: T,
+  name: keyof T,
+  work: () => Promise<unknown>,
+): Promise<number> {
+  const method = prototype[name] as (...values: unknown[]) => unknown;
+  let count = 0;
+  prototype[name] = function (this: T, ...values: unknown[]) {
+    count++;
+    return method.apply(this, values);
+  } as T[keyof T];
+  try {
+    await work();
+    return count;
+  } finally {
+    prototype[name] = method as T[keyof T];
+  }
+}

@@ -110,14 +110,12 @@ import {
 import { type ClusterEvent, Follower, grantable, mayBeWritten, Mirror, type News } from "./mirror.ts";
 import {
   convertsOf,
-  findConversion,
   granted,
   heldLock,
   type LocalConversion,
   LocalRequest,
   mayCloseCircle,
   notHeld,
-  queuedConverts,
   refused,
   refuseWait,
   type Reply,
@@ -276,7 +274,7 @@ export class EtcdStore implements Store {
     if (!session) return this.#emit(refused(wanted, "SESSION_GONE", "Cannot lock: the session has ended"));
     this.#sessions.check(session, now);
     const known = session.requests.get(number);
-    const converts = findConversion(session, number) !== undefined;
+    const converts = session.converting.has(number);
     const wasUsed = number <= session.highestId || known || converts ||
       this.#mirror.sessions.get(id)?.ended.has(number);
     const refusal = wasUsed
@@ -711,11 +709,11 @@ export class EtcdStore implements Store {
     if (!session) return "ended";
     const asked = { session: session.id, request: target };
     // Those that have not begun are not carried out once they are answered.
-    const queued = queuedConverts(session).filter(({ request }) => request === target);
+    const queued = [...session.queuedConverts].filter(({ request }) => request === target);
     for (const reply of queued) {
       this.#give(reply, refused(asked, "CANCELLED", `Cannot ${reply.what}: cancelled`));
     }
-    const conversion = findConversion(session, target);
+    const conversion = session.converting.get(target);
     if (conversion) {
       const message = `Stopped converting ${conversion.lock.place.name}: cancelled`;
       const isBack = await this.#withdrawConversion(conversion, refused(asked, "CANCELLED", message));
@@ -808,7 +806,7 @@ export class EtcdStore implements Store {
     const waitEndsMs = this.#now + waitMs;
     const refusalFor = (lock: LocalRequest) => {
       const { session } = lock;
-      const isUsed = session.requests.has(request) || findConversion(session, request) !== undefined;
+      const isUsed = session.requests.has(request) || session.converting.has(request);
       return refuseConversion(lock, command, { isUsed });
     };
     const known = this.#find(command.session, id);
@@ -1199,6 +1197,7 @@ export class EtcdStore implements Store {
       this.#used.add(session.account, -wanted.names.length);
     }
     if (!conversion) return;
+    session.converting.delete(conversion.request);
     this.#deadlines.remove(conversion);
     conversion.isLeaving = true;
     const message = `Cannot convert ${name}: lock ${id} has ended`;
@@ -1447,9 +1446,8 @@ export class EtcdStore implements Store {
     for (const waiter of this.#mirror.victims) {
       if (requestOf(waiter).session.id === session.id) this.#breakCircle(waiter, findCycle(waiter) ?? []);
     }
-    for (const { names, state, conversion } of session.requests.values()) {
-      if (state === "waiting" || conversion) { for (const name of names) this.#promoteAt(name); }
-    }
+    const waits = [...session.requests.values()].filter((one) => one.state === "waiting" || one.conversion);
+    for (const name of new Set(waits.flatMap(({ names }) => names))) this.#promoteAt(name);
   }
 
   /** Handles a session whose lease has ended, or that another daemon has. */
@@ -1506,7 +1504,7 @@ export class EtcdStore implements Store {
     const session = this.#sessions.all.get(id);
     if (!session) return [];
     const { reply } = session.requests.get(lock)?.conversion ?? {};
-    const queued = queuedConverts(session).filter((convert) => convert.lock === lock);
+    const queued = [...session.queuedConverts].filter((convert) => convert.lock === lock);
     return [...(reply?.isGiven === false ? [reply] : []), ...queued].map(({ request }) => request);
   }
 
@@ -1877,8 +1875,10 @@ export class EtcdStore implements Store {
     if (known?.state !== "held") return [];
     const found = new Map<Waiter, Promotion>();
     let operations = 0;
-    for (const { resource } of known.places) {
+    for (const { resource, mode } of known.places) {
       if (!resource.queue?.size && resource.conversions.size === 0) continue;
+      // Nothing changes for those who wait: its mode stays held, also beside one that converts.
+      if (resource.countOf(mode) > 2 && !known.conversion) continue;
       for (const waiter of grantable(resource, known)) {
         const promotion = found.has(waiter) || this.#isOver(waiter)
           ? undefined
@@ -2053,7 +2053,7 @@ export class EtcdStore implements Store {
     const message = "Cannot go on waiting: the daemon leaves service";
     for (const session of this.#sessions.all.values()) {
       if (session.terms.graceMs > 0) continue;
-      for (const reply of queuedConverts(session)) this.#give(reply, refused(reply, "DRAINING", message));
+      for (const reply of [...session.queuedConverts]) this.#give(reply, refused(reply, "DRAINING", message));
       for (const request of session.requests.values()) {
         const { conversion, state, isLeaving, wanted } = request;
         if (conversion && !conversion.isLeaving) {
@@ -2141,12 +2141,14 @@ export class EtcdStore implements Store {
   #count(session: EtcdSession | undefined, command: Reply | LocalRequest): void {
     if (!session) return;
     session.unanswered.add(command);
+    if ("what" in command && command.isConvert) session.queuedConverts.add(command);
     this.#unanswered.add(session.account, 1);
   }
 
   /** Counts a command no longer: it is answered, or waits for others. */
   #settle(session: EtcdSession | undefined, command: Reply | LocalRequest): void {
     if (!session?.unanswered.delete(command)) return;
+    if ("what" in command) session.queuedConverts.delete(command);
     this.#unanswered.add(session.account, -1);
     if (session.unanswered.size > 0) return;
     session.backlog?.resolve();

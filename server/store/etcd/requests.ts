@@ -57,7 +57,7 @@ export class LocalRequest implements Timed {
   /** When the lock ends by itself: monotonic milliseconds. */
   endsMs = Infinity;
   ttlMs: number;
-  conversion: LocalConversion | undefined = undefined;
+  #conversion: LocalConversion | undefined = undefined;
   /** The value that its holder has set, while it may set another one. */
   openValue: string | undefined = undefined;
   /** Whether the client was told the result of the acquire. */
@@ -84,6 +84,19 @@ export class LocalRequest implements Timed {
     this.places = names.map((name) => ({ name, token: 0, created: 0, value: undefined }));
     session.requests.set(this.id, this);
     session.names += names.length;
+  }
+
+  get conversion(): LocalConversion | undefined {
+    return this.#conversion;
+  }
+
+  /** Keeps the session's index of conversions, too. */
+  set conversion(conversion: LocalConversion | undefined) {
+    const { converting } = this.session;
+    const before = this.#conversion;
+    if (before && converting.get(before.request) === before) converting.delete(before.request);
+    if (conversion && this.state !== "ended") converting.set(conversion.request, conversion);
+    this.#conversion = conversion;
   }
 
   get id(): number {
@@ -246,14 +259,6 @@ export function refuseWait(
   return { code: "QUEUE_FULL", message };
 }
 
-/** Returns the present conversion with that id in a session. */
-export function findConversion(session: EtcdSession, request: number): LocalConversion | undefined {
-  for (const { conversion } of session.requests.values()) {
-    if (conversion?.request === request) return conversion;
-  }
-  return undefined;
-}
-
 /** A conversion with a shorter wait, in milliseconds, may not have the time to wait in etcd first. */
 const CHECKED_WAIT_MS_MIN = 1_000;
 
@@ -270,18 +275,11 @@ export function mayCloseCircle(lock: LocalRequest, waitMs: number): boolean {
   });
 }
 
-/** Returns the converts of a session that have not begun: earlier commands for their locks come first. */
-export function queuedConverts({ unanswered }: EtcdSession): Reply[] {
-  return [...unanswered].filter((command) => "what" in command && command.isConvert) as Reply[];
-}
-
 /** Returns all converts of a session that are not answered. */
 export function convertsOf(session: EtcdSession | undefined): Reply[] {
   if (!session) return [];
-  const begun = [...session.requests.values()].flatMap(({ conversion }) => {
-    return conversion?.reply.isGiven === false ? [conversion.reply] : [];
-  });
-  return [...begun, ...queuedConverts(session)];
+  const begun = session.converting.values().map(({ reply }) => reply).filter(({ isGiven }) => !isGiven);
+  return [...begun, ...session.queuedConverts];
 }
 
 /** A transaction for some names that was sent, or has to wait for others. */

@@ -42,7 +42,7 @@ import {
 } from "./calls.ts";
 import { type Layout, parseSession, type SessionValue } from "./entries.ts";
 import type { EtcdStoreOptions } from "./etcd_store.ts";
-import type { LocalRequest, Reply } from "./requests.ts";
+import type { LocalConversion, LocalRequest, Reply } from "./requests.ts";
 import type { Guard } from "./transactions.ts";
 
 /** Time limit for the answer to every command, even when etcd is silent, in milliseconds. */
@@ -89,7 +89,11 @@ export class EtcdSession {
   reading: Promise<void> = Promise.resolve();
   /** Its commands that are neither answered nor wait for locks of others. */
   readonly unanswered = new Set<Reply | LocalRequest>();
-  /** Resolves when all of them are answered; set while its client is held up. */
+  /** The converts among them: earlier commands for their locks come first. */
+  readonly queuedConverts = new Set<Reply>();
+  /** The present conversions of its locks, by the ids of their converts. */
+  readonly converting = new Map<number, LocalConversion>();
+  /** Resolves when all its commands are answered; set while its client is held up. */
   backlog: PromiseWithResolvers<void> | undefined;
   /** Resolves when a command that waits for the grant of its lock is carried out: no more is read before. */
   deferred: Promise<void> | undefined;

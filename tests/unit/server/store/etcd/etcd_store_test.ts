@@ -11,9 +11,10 @@ import { CallLimiter } from "../../../../../server/store/etcd/grpc_calls.ts";
 import type { SessionId } from "../../../../../server/store/store.ts";
 import type { Acquire } from "../../../../../server/lock/commands.ts";
 import { WaitQueue } from "../../../../../server/lock/queue.ts";
+import { Resource } from "../../../../../server/lock/resource.ts";
 import { slotNames } from "../../../../../server/lock/slots.ts";
 import { FakeEtcd } from "../../../../support/fake_etcd.ts";
-import { breathe, said, steps, turnsPass } from "../../../../support/stage_steps.ts";
+import { breathe, countCalls, said, steps, turnsPass } from "../../../../support/stage_steps.ts";
 import { playOnStores } from "../../../../support/store_scenario.ts";
 import { EtcdStage, FakeEtcdStage } from "../../../../support/store_stage.ts";
 
@@ -603,19 +604,30 @@ Deno.test("[P-86] EtcdStore looks first where a wait for several names was block
   const locks = [names, ["z"]].map((names) => ({ names, mode: "EX", waitMs: 0 } as const));
   const { store, session } = askMany(stage, [...locks, ...Array(10).fill(wait)]);
   await stage.settle();
-  const { conflictsBefore } = WaitQueue.prototype;
-  let looks = 0;
-  WaitQueue.prototype.conflictsBefore = function (...asked) {
-    return looks++, conflictsBefore.apply(this, asked);
-  };
-  try {
+  const looks = await countCalls(WaitQueue.prototype, "conflictsBefore", () => {
     store.release({ session, request: 99, lock: 1 });
-    await stage.settle();
-  } finally {
-    WaitQueue.prototype.conflictsBefore = conflictsBefore;
-  }
+    return stage.settle();
+  });
   // A few times at each place of each wait; not once more for each of its names.
   ok(looks < 5 * 10 * names.length, `${looks}`);
+});
+
+Deno.test("[P-86] EtcdStore searches no conversions for a release whose mode stays held", async () => {
+  await using stage = new FakeEtcdStage();
+  const wishes = (mode: "NL" | "CR" | "CW", count: number) =>
+    Array(count).fill({ names: ["x"], mode, waitMs: 0 });
+  const { store, session } = askMany(stage, [...wishes("NL", 50), ...wishes("CR", 53), ...wishes("CW", 1)]);
+  await stage.settle();
+  for (let lock = 1; lock <= 50; lock++) {
+    store.convert({ session, request: 200 + lock, lock, mode: "PR", waitMs: Infinity });
+  }
+  await stage.settle();
+  const looks = await countCalls(Resource.prototype, "countOf", () => {
+    for (let lock = 51; lock <= 100; lock++) store.release({ session, request: 200 + lock, lock });
+    return steps(20);
+  });
+  ok(looks < 50 * 10, `${looks}`);
+  await stage.settle();
 });
 
 Deno.test("[P-45] EtcdStore answers a releaseAll after one that is under way, and counts no lock twice", async () => {

@@ -5,10 +5,11 @@
  */
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import type { EtcdStore } from "../../../../../server/store/etcd/etcd_store.ts";
+import { WaitQueue } from "../../../../../server/lock/queue.ts";
 import { slotNames } from "../../../../../server/lock/slots.ts";
 import type { SessionId } from "../../../../../server/store/store.ts";
 import { eventually } from "../../../../support/eventually.ts";
-import { adopt, breathe, pass, said } from "../../../../support/stage_steps.ts";
+import { adopt, breathe, countCalls, pass, said } from "../../../../support/stage_steps.ts";
 import { playOnStores } from "../../../../support/store_scenario.ts";
 import { CLOCKS_APART_MS, EtcdStage, FakeEtcdStage } from "../../../../support/store_stage.ts";
 
@@ -92,6 +93,19 @@ Deno.test("[P-53] EtcdStore tells a holder that moves who has begun to wait for 
   await stage.settle();
   two.tellOfWaiters("a" as SessionId);
   deepEqual(said(stage), ["yield a1", "yield a3"]);
+});
+
+Deno.test("[P-86] EtcdStore searches a queue once for a session that moves, however many waits it has there", async () => {
+  await using stage = new FakeEtcdStage();
+  const [one, two] = openAtFirst(stage);
+  const waits = Array.from({ length: 50 }, (_, index) => `a ${index + 1} PR ->`);
+  await playOnStores(stage, ["b 1 EX -> +b1", ...waits].join("\n"));
+  one.leaveSession("a" as SessionId);
+  const searches = await countCalls(WaitQueue.prototype, "inOrder", async () => {
+    ok(await adopt(two, "d1"));
+    await stage.settle();
+  });
+  ok(searches < 10, `${searches}`);
 });
 
 Deno.test("[P-53] EtcdStore tells a crowd of holders in turns, and once of many waits", async () => {
