@@ -36,6 +36,7 @@ export class LockError extends Error {
   readonly blockedBy: readonly Party[];
   /**
    * With the code `DEADLOCK`: the cycle of waiting parties, beginning with the refused request; else empty.
+   * Of a longer cycle it has the first 100.
    */
   readonly cycle: readonly CycleParty[];
   /** With the code `DONE`: when the work was done, and by whom. */

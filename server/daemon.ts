@@ -638,7 +638,7 @@ export class Ports {
     this.#http?.renew(credentials);
   }
 
-  /** Stops accepting TCP connections; HTTP stays open, to report the drain. */
+  /** Stops accepting TCP connections; HTTP stays open until {@link stop}. */
   close(): void {
     this.#tcp?.close();
   }

@@ -364,7 +364,7 @@ export interface ErrorBody {
   readonly message: string;
   /** With `BUSY` and `TIMEOUT`: the parties that block the request, at most {@link BLOCKED_BY_MAX}. */
   readonly blockedBy?: readonly Party[] | undefined;
-  /** With `DEADLOCK`: the cycle of waiting parties, beginning with the refused one. */
+  /** With `DEADLOCK`: the cycle of waiting parties, beginning with the refused one; at most 100. */
   readonly cycle?: readonly CycleParty[] | undefined;
   /** With `DONE`: when the work was done, and by whom. */
   readonly done?: Done | undefined;

@@ -161,7 +161,7 @@ export interface Refused extends Command {
    * parties.
    */
   readonly blockedAt?: readonly string[];
-  /** With DEADLOCK: the cycle of waiting parties, beginning with the refused one. */
+  /** With DEADLOCK: the cycle of waiting parties, beginning with the refused one; at most 100. */
   readonly cycle?: readonly CycleParty[];
   /** With DONE: when the work was done, and by whom. */
   readonly done?: Done;
