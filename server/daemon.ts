@@ -191,7 +191,8 @@ export class Daemon {
     let started: Daemon | undefined;
     const wake = () => started && started.#wake();
     const answer = async (id: SessionId, work: () => void) => started && await started.#answer(id, work);
-    const opened = openStoreFor(config, { ...options, wake, answer }, opening);
+    const nextLook = async () => started && await started.#connections.scheduler.nextLook();
+    const opened = openStoreFor(config, { ...options, wake, answer, nextLook }, opening);
     const resources = opening.move();
     try {
       started = new Daemon(config, options, opened, resources);
@@ -444,7 +445,7 @@ interface OpenedStore {
  */
 function openStoreFor(
   config: Config,
-  options: DaemonOptions & Pick<EtcdStoreOptions, "wake" | "answer">,
+  options: DaemonOptions & Pick<EtcdStoreOptions, "wake" | "answer" | "nextLook">,
   resources: DisposableStack,
 ): OpenedStore {
   const { log, onlookers = [], audit = auditInLog(log) } = options;

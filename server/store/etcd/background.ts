@@ -1,24 +1,20 @@
 /**
- * Background tasks with pauses between their attempts. All of them can be awaited, and pauses end when the
- * store closes.
+ * The work of the store outside of the turns of clients, and when it is done: tasks with pauses between their
+ * attempts, and calls to etcd, which take turns. `docs/design/0017-etcd-store.md` gives the reasons.
  *
  * @module
  */
 
 /** How often the pause between two attempts is doubled at most. */
 const REST_DOUBLINGS_MAX = 5;
-/** After so many tasks that are paced, the sockets have a turn. */
-const PACED_MAX = 64;
 
-/** The background tasks of one store. */
+/** The background tasks of one store. All of them can be awaited, and pauses end when the store closes. */
 export class BackgroundWork {
   isClosed = false;
   readonly #restMs: number;
   readonly #onBroken: (error: unknown) => void;
   readonly #running = new Set<Promise<unknown>>();
   readonly #pauses = new Set<() => void>();
-  #paced = Promise.resolve();
-  #pacedCount = 0;
 
   /** `restMs` is the first pause; `onBroken` is called with internal errors. */
   constructor(restMs: number, onBroken: (error: unknown) => void) {
@@ -61,11 +57,6 @@ export class BackgroundWork {
     });
   }
 
-  /** Resolves in the order of the calls, with pauses: thousands of tasks may be able to go on at once. */
-  pace(): Promise<void> {
-    return this.#paced = this.#paced.then(() => ++this.#pacedCount % PACED_MAX ? undefined : this.pause(1));
-  }
-
   /** Resolves when no task is running. */
   async settled(): Promise<void> {
     while (this.#running.size > 0 && !this.isClosed) await Promise.all(this.#running);
@@ -75,4 +66,145 @@ export class BackgroundWork {
     this.isClosed = true;
     for (const done of [...this.#pauses]) done();
   }
+}
+
+/**
+ * Limits how much work of one kind is done before the daemon's sockets have a turn. Otherwise each answer of
+ * etcd would begin more work, and the requests of clients would not be read.
+ */
+export class Quota {
+  /** Set while the quota is used up; resolves when it is renewed. */
+  renewed: Promise<void> | undefined;
+  readonly #most: number;
+  readonly #nextLook: () => Promise<void>;
+  #used = 0;
+
+  /** `nextLook` resolves when the sockets have had a turn. */
+  constructor(most: number, nextLook: () => Promise<void>) {
+    this.#most = most;
+    this.#nextLook = nextLook;
+  }
+
+  /** Counts pieces of work; returns {@link renewed}. */
+  use(count = 1): Promise<void> | undefined {
+    if ((this.#used += count) < this.#most) return undefined;
+    return this.renewed ??= this.#nextLook().then(() => {
+      this.#used = 0;
+      this.renewed = undefined;
+    });
+  }
+}
+
+/** Decides when a call is made that has to wait for others. */
+export interface CallPriority {
+  /** It begins a request. Calls that continue earlier ones are preferred. */
+  readonly isNew?: boolean;
+  /**
+   * The session for which it is made, and its account. Accounts take turns, and so do the sessions of each.
+   */
+  readonly session?: string;
+  readonly account?: string | undefined;
+}
+
+/**
+ * Maximum of concurrent calls. With very many at once, etcd answers each too late, and late calls are
+ * repeated. This number keeps a cluster busy, and is low enough for a slow one to answer within the call
+ * deadline.
+ */
+export const CALLS_MAX = 128;
+/** Calls that begin before the sockets have a turn. With its answer, each takes over half a millisecond. */
+const CALLS_PER_LOOK = 16;
+
+/** Every n-th turn belongs to a call that begins a new request, even if others wait. */
+const NEW_EVERY = 8;
+
+/**
+ * Limits the number of concurrent calls, and how many begin in a row. Those that begin a new request mostly
+ * wait behind all others. So the requests of many clients are completed one after the other, instead of each
+ * of their calls waiting in one long queue. Accounts take turns, and the sessions of each: so one with
+ * thousands of calls, or of sessions, holds nobody else up.
+ */
+export class CallLimiter {
+  readonly #waiting = new CallQueue();
+  readonly #waitingNew = new CallQueue();
+  readonly #quota: Quota;
+  #running = 0;
+  #turns = 0;
+
+  /** `nextLook`: see {@link Quota}. */
+  constructor(nextLook: () => Promise<void>) {
+    this.#quota = new Quota(CALLS_PER_LOOK, nextLook);
+  }
+
+  /** Makes a call as soon as its turn has come. */
+  async run<T>(call: () => Promise<T>, { isNew = false, ...caller }: CallPriority = {}): Promise<T> {
+    if (this.#hasRoom && this.#waiting.isEmpty && this.#waitingNew.isEmpty) this.#begin();
+    else await new Promise<void>((go) => (isNew ? this.#waitingNew : this.#waiting).add(go, caller));
+    try {
+      return await call();
+    } finally {
+      this.#running--;
+      this.#beginWaiting();
+    }
+  }
+
+  get #hasRoom(): boolean {
+    return this.#running < CALLS_MAX && !this.#quota.renewed;
+  }
+
+  #begin(): void {
+    this.#running++;
+    void this.#quota.use()?.then(() => this.#beginWaiting());
+  }
+
+  #beginWaiting(): void {
+    while (this.#hasRoom) {
+      const isForNew = (this.#turns + 1) % NEW_EVERY === 0;
+      const go = (isForNew ? this.#waitingNew.take() : undefined) ?? this.#waiting.take() ??
+        this.#waitingNew.take();
+      if (!go) return;
+      this.#turns++;
+      this.#begin();
+      go();
+    }
+  }
+}
+
+/** Waiting calls: those of each session, by account. */
+class CallQueue {
+  readonly #accounts = new Map<unknown, Map<unknown, Set<() => void>>>();
+
+  get isEmpty(): boolean {
+    return this.#accounts.size === 0;
+  }
+
+  /** Adds a call. One without a session or an account takes turns as if it had its own. */
+  add(go: () => void, { session, account = session }: CallPriority): void {
+    this.#accounts.getOrInsertComputed(account ?? go, () => new Map())
+      .getOrInsertComputed(session ?? go, () => new Set()).add(go);
+  }
+
+  /** Removes the next call; undefined: there is none. */
+  take(): (() => void) | undefined {
+    return takeTurn(this.#accounts, (sessions) =>
+      takeTurn(sessions, (calls) => {
+        const [next] = calls;
+        calls.delete(next as () => void);
+        return next;
+      }));
+  }
+}
+
+/** Takes something from the first group, which then goes behind all others, or away when it is empty. */
+function takeTurn<G extends { readonly size: number }, T>(
+  groups: Map<unknown, G>,
+  take: (group: G) => T,
+): T | undefined {
+  for (const [key, group] of groups) {
+    const taken = take(group);
+    groups.delete(key);
+    if (group.size > 0) groups.set(key, group);
+    return taken;
+  }
+  return undefined;
 }

@@ -104,32 +104,21 @@ export interface MemberStatus {
   readonly errors: readonly string[];
 }
 
-/** Decides when a call is made that has to wait for others. */
-export interface CallPriority {
-  /** It begins a request. Calls that continue earlier ones are preferred. */
-  readonly isNew?: boolean;
-  /**
-   * The session for which it is made, and its account. Accounts take turns, and so do the sessions of each.
-   */
-  readonly session?: string;
-  readonly account?: string | undefined;
-}
-
 /**
- * The calls of the store to etcd. Each ends within the call deadline, counted from when it is sent, with an
- * answer or an {@link EtcdFault}.
+ * The calls of the store to etcd. Each ends within the call deadline, with an answer or an
+ * {@link EtcdFault}.
  */
 export interface EtcdCalls {
   /** Carries out a transaction, and never sends it twice. */
-  transact(transaction: Transaction, priority?: CallPriority): Promise<Outcome>;
+  transact(transaction: Transaction): Promise<Outcome>;
   list(query: PageQuery): Promise<Page>;
   /**
    * Makes a lease with a unique id. It may exist already, when an earlier call was not answered: then its
    * time is not extended.
    */
-  grantLease(lease: number, ttlS: number, priority?: CallPriority): Promise<"made" | "there">;
+  grantLease(lease: number, ttlS: number): Promise<"made" | "there">;
   /** Ends a lease and deletes all its keys; does nothing when it has ended. */
-  revokeLease(lease: number, priority?: CallPriority): Promise<void>;
+  revokeLease(lease: number): Promise<void>;
   keepAlive(listener: KeepAliveListener): KeepAlives;
   /** Reports every change of the keys in [key, end), from revision `from` on (absent: from now on). */
   watch(

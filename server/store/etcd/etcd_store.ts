@@ -88,7 +88,7 @@ import {
   type Store,
   type StoreEffect,
 } from "../store.ts";
-import { BackgroundWork } from "./background.ts";
+import { BackgroundWork, Quota } from "./background.ts";
 import { type EtcdCalls, EtcdFault, get, type Outcome, put, remove, unchanged } from "./calls.ts";
 import {
   type BlockValue,
@@ -156,6 +156,8 @@ export interface EtcdStoreOptions {
    * Resolves when it is done.
    */
   readonly answer: (session: SessionId, work: () => void) => Promise<void>;
+  /** Resolves when the daemon's sockets have had a turn. */
+  readonly nextLook: () => Promise<void>;
   readonly onBroken: (error: unknown) => void;
 }
 
@@ -186,6 +188,8 @@ const PROMOTION_OPERATIONS_MAX = 50;
  * done.
  */
 const PROMOTIONS_MAX = 64;
+/** Deadlines that are handled before the sockets have a turn: thousands may be due at once. */
+const DUE_PER_LOOK = 256;
 /**
  * Unanswered commands of all accounts, at which those who have many are held up. One account alone gets three
  * quarters: more than a session needs to renew all the locks at once that it may have by default.
@@ -209,6 +213,7 @@ export class EtcdStore implements Store {
   readonly #order = new SendOrder();
   /** Also has all waits of the cluster that end: see {@link EtcdStore.#deleteOverdue}. */
   readonly #deadlines: Heap<LocalRequest | LocalConversion | Reply | Waiter>;
+  readonly #dueQuota: Quota;
   /** Makes effects from the mirror's data; the last one is in `#said`. */
   readonly #answers: Answers;
   #said: Effect | undefined;
@@ -239,6 +244,7 @@ export class EtcdStore implements Store {
     this.#used = new Shares("locksMax", options.limits.locksMax ?? Infinity);
     // Answers of etcd come outside of turns.
     this.#deadlines = new Heap(wake);
+    this.#dueQuota = new Quota(DUE_PER_LOOK, options.nextLook);
     this.#clocks.set(host.clock, host.zeroMs);
     const work = this.#work = new BackgroundWork(times.restMs, onBroken);
     const layout = this.#layout = new Layout(prefix);
@@ -294,7 +300,7 @@ export class EtcdStore implements Store {
     // Requests that will wait are sent in the order of their arrival, even if they do not conflict.
     const willWait = waitMs > 0 && this.#freeNames(request).length < request.enough;
     const sending = { names: request.names, mode: willWait ? "EX" : mode } as const;
-    const turn = this.#order.enter(sending)?.then(() => this.#work.pace());
+    const turn = this.#order.enter(sending);
     this.#sessions.begin(session);
     void this.#queue(request, async () => {
       try {
@@ -351,14 +357,8 @@ export class EtcdStore implements Store {
     const { session, wanted, names, id } = request;
     const hasChoice = taken.length < names.length;
     const { waitMs } = wanted;
-    const limit = waitMs === 0
-      ? undefined
-      : this.#refuseWait(session, { names, count: names.length, request: id });
-    const isTry = waitMs === 0 || limit !== undefined;
-    const waiting = requestValue(wanted, {
-      ...this.#momentAt(request.arrivedMs),
-      waitMs: waitMs === Infinity ? undefined : waitMs,
-    });
+    let limit: Fault | undefined;
+    let isTry = waitMs === 0;
     // A client that had to wait for its session does not wait behind others again.
     const isNew = session.opened === undefined;
     let isUnsure = false;
@@ -369,6 +369,14 @@ export class EtcdStore implements Store {
         // Another daemon may have granted it at other names.
         if (isRepeated && hasChoice) isUnsure = true;
         if (isUnsure) return undefined;
+        if (!isTry && !isRepeated) {
+          limit = this.#refuseWait(session, { names, count: names.length, request: id });
+        }
+        if (limit) isTry = true;
+        const waiting = requestValue(wanted, {
+          ...this.#momentAt(request.arrivedMs),
+          waitMs: waitMs === Infinity ? undefined : waitMs,
+        });
         const values = { waiting, granted: grantedValue(waiting, this.#moment) };
         return this.#transactions.acquire(guard, request, { taken, ...values, isTry, isRepeated, onlyWaits });
       }, { fences: true, isNew });
@@ -1971,13 +1979,16 @@ export class EtcdStore implements Store {
 
   get nextDueMs(): number {
     if (!this.#untold.isEmpty) return 0;
-    return Math.min(this.#sessions.nextDueMs, this.#deadlines.nextMs());
+    return Math.min(this.#sessions.nextDueMs, this.#dueQuota.renewed ? Infinity : this.#deadlines.nextMs());
   }
 
   tick(now: number): void {
     this.#sessions.tick(now);
     this.#tellMore();
-    for (let due = this.#deadlines.takeDue(now); due; due = this.#deadlines.takeDue(now)) {
+    while (!this.#dueQuota.renewed) {
+      const due = this.#deadlines.takeDue(now);
+      if (!due) return;
+      void this.#dueQuota.use()?.then(this.#options.wake);
       if (due instanceof LockRequest || due instanceof Conversion) {
         void this.#work.run(this.#deleteOverdue(due));
       } else if ("what" in due) this.#give(due, unavailable(due, due.what));

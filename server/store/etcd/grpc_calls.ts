@@ -17,7 +17,6 @@ import { assert } from "../../base/assert.ts";
 import {
   type Answered,
   type Branch,
-  type CallPriority,
   type Change,
   type ChangeListener,
   type Comparison,
@@ -81,7 +80,6 @@ export interface ClusterOptions {
 export class GrpcCalls implements EtcdCalls {
   readonly #endpoints: Endpoints;
   readonly #identity: ClusterIdentity;
-  readonly #limiter = new CallLimiter();
 
   /** `onReplaced` is called when the cluster was replaced by another one. */
   constructor(options: ClusterOptions, onReplaced: (fault: EtcdFault) => void = () => {}) {
@@ -94,13 +92,13 @@ export class GrpcCalls implements EtcdCalls {
     });
   }
 
-  transact(transaction: Transaction, priority?: CallPriority): Promise<Outcome> {
+  transact(transaction: Transaction): Promise<Outcome> {
     return this.#call(async ({ kv }, options) => {
       const since = this.#identity.revision;
       const answer = await kv.txn(create(TxnRequestSchema, txnInit(transaction)), options);
       this.#identity.check(answer.header, since);
       return { ...branchOf(answer), revision: Number(answer.header?.revision ?? 0n) };
-    }, priority);
+    });
   }
 
   list({ key, end, revision = 0, limit }: PageQuery): Promise<Page> {
@@ -113,7 +111,7 @@ export class GrpcCalls implements EtcdCalls {
     });
   }
 
-  grantLease(id: number, ttlS: number, priority?: CallPriority): Promise<"made" | "there"> {
+  grantLease(id: number, ttlS: number): Promise<"made" | "there"> {
     return this.#anywhere(async ({ lease }, options) => {
       try {
         await lease.leaseGrant({ ID: BigInt(id), TTL: BigInt(ttlS) }, options);
@@ -125,17 +123,17 @@ export class GrpcCalls implements EtcdCalls {
         }
         return "there";
       }
-    }, { ...priority, isNew: true });
+    });
   }
 
-  revokeLease(id: number, priority?: CallPriority): Promise<void> {
+  revokeLease(id: number): Promise<void> {
     return this.#anywhere(async ({ lease }, options) => {
       try {
         await lease.leaseRevoke({ ID: BigInt(id) }, options);
       } catch (error) {
         if (codeOf(error) !== Code.NotFound) throw error;
       }
-    }, priority);
+    });
   }
 
   keepAlive(listener: KeepAliveListener): KeepAlives {
@@ -219,19 +217,17 @@ export class GrpcCalls implements EtcdCalls {
     this.#endpoints.close();
   }
 
-  /** Asks the current member, once, as soon as the number of calls allows it. */
-  #call<T>(ask: Ask<T>, priority?: CallPriority): Promise<T> {
-    return this.#limiter.run(() => {
-      this.#identity.check();
-      return this.#endpoints.askCurrent(ask);
-    }, priority);
+  /** Asks the current member, once. */
+  async #call<T>(ask: Ask<T>): Promise<T> {
+    this.#identity.check();
+    return await this.#endpoints.askCurrent(ask);
   }
 
   /** Asks one member after the other: for calls that may be carried out twice. */
-  async #anywhere<T>(ask: Ask<T>, priority?: CallPriority): Promise<T> {
+  async #anywhere<T>(ask: Ask<T>): Promise<T> {
     for (let left = this.#endpoints.all.length;; left--) {
       try {
-        return await this.#call(ask, priority);
+        return await this.#call(ask);
       } catch (error) {
         const isLast = left <= 1 || this.#endpoints.signal.aborted;
         if (!(error instanceof EtcdFault) || !error.ambiguous || isLast) throw error;
@@ -467,81 +463,6 @@ class Endpoints {
 
 function cut({ connection }: Endpoint): void {
   connection.abort(new ConnectError("the member is left", Code.Unavailable));
-}
-
-/**
- * Maximum of concurrent calls. With very many at once, etcd answers each too late, and late calls are
- * repeated. This number keeps a cluster busy, and is low enough for a slow one to answer within the call
- * deadline.
- */
-export const CALLS_MAX = 128;
-
-/** Every n-th turn belongs to a call that begins a new request, even if others wait. */
-const NEW_EVERY = 8;
-
-/**
- * Limits the number of concurrent calls. Those that begin a new request mostly wait behind all others. So the
- * requests of many clients are completed one after the other, instead of each of their calls waiting in one
- * long queue. Accounts take turns, and the sessions of each: so one with thousands of calls, or of sessions,
- * holds nobody else up.
- */
-export class CallLimiter {
-  readonly #waiting = new CallQueue();
-  readonly #waitingNew = new CallQueue();
-  #running = 0;
-  #turns = 0;
-
-  /** Makes a call as soon as its turn has come. */
-  async run<T>(call: () => Promise<T>, { isNew = false, ...caller }: CallPriority = {}): Promise<T> {
-    const queue = isNew ? this.#waitingNew : this.#waiting;
-    if (this.#running < CALLS_MAX) this.#running++;
-    else await new Promise<void>((resolve) => queue.add(resolve, caller));
-    try {
-      return await call();
-    } finally {
-      const isForNew = ++this.#turns % NEW_EVERY === 0;
-      const next = (isForNew ? this.#waitingNew.take() : undefined) ?? this.#waiting.take() ??
-        this.#waitingNew.take();
-      // The slot passes directly to the next call.
-      if (next) next();
-      else this.#running--;
-    }
-  }
-}
-
-/** Waiting calls: those of each session, by account. */
-class CallQueue {
-  readonly #accounts = new Map<unknown, Map<unknown, Set<() => void>>>();
-
-  /** Adds a call. One without a session or an account takes turns as if it had its own. */
-  add(go: () => void, { session, account = session }: CallPriority): void {
-    this.#accounts.getOrInsertComputed(account ?? go, () => new Map())
-      .getOrInsertComputed(session ?? go, () => new Set()).add(go);
-  }
-
-  /** Removes the next call; undefined: there is none. */
-  take(): (() => void) | undefined {
-    return takeTurn(this.#accounts, (sessions) =>
-      takeTurn(sessions, (calls) => {
-        const [next] = calls;
-        calls.delete(next as () => void);
-        return next;
-      }));
-  }
-}
-
-/** Takes something from the first group, which then goes behind all others, or away when it is empty. */
-function takeTurn<G extends { readonly size: number }, T>(
-  groups: Map<unknown, G>,
-  take: (group: G) => T,
-): T | undefined {
-  for (const [key, group] of groups) {
-    const taken = take(group);
-    groups.delete(key);
-    if (group.size > 0) groups.set(key, group);
-    return taken;
-  }
-  return undefined;
 }
 
 /**

@@ -16,7 +16,7 @@ import { type ClusterOptions, GrpcCalls, type TlsTexts } from "./grpc_calls.ts";
 
 /** What the store needs besides the configuration. */
 export interface EtcdOpenOptions
-  extends Pick<EtcdStoreOptions, "clock" | "log" | "daemon" | "wake" | "answer" | "onBroken"> {
+  extends Pick<EtcdStoreOptions, "clock" | "log" | "daemon" | "wake" | "answer" | "nextLook" | "onBroken"> {
   readonly libc: Libc;
   readonly limits: Limits;
   readonly effects: EtcdStoreOptions["emit"];
@@ -36,7 +36,7 @@ const EXAMINATION_INTERVAL_MS = 3_600_000;
  */
 export function openEtcdStore(
   config: Config,
-  { libc, limits, clock, log, daemon, effects: emit, wake, answer, onBroken }: EtcdOpenOptions,
+  { libc, limits, clock, log, daemon, effects: emit, wake, answer, nextLook, onBroken }: EtcdOpenOptions,
   resources: DisposableStack,
 ): EtcdStore {
   const { etcdLeaseMs: leaseMs, etcdCallMs: callMs } = limits;
@@ -62,7 +62,7 @@ export function openEtcdStore(
   const boot = readKernelText(libc, "/proc/sys/kernel/random/boot_id")?.trim();
   const host = { clock: boot ?? run, zeroMs: libc.monotonicMs() - clock.now() };
   const times = { leaseMs, callMs, restMs: REST_MS };
-  const events = { emit, wake, answer, onBroken };
+  const events = { emit, wake, answer, nextLook, onBroken };
   return new EtcdStore({ calls, prefix, clock, limits, times, run, host, daemon, log, ...events });
 }
 

@@ -26,9 +26,8 @@ import type { Clock } from "../../base/clock.ts";
 import { Heap, type Timed } from "../../base/deadlines.ts";
 import type { SessionId } from "../../lock/commands.ts";
 import { overtaken, type SessionTerms } from "../store.ts";
-import type { BackgroundWork } from "./background.ts";
+import { type BackgroundWork, CallLimiter, type CallPriority } from "./background.ts";
 import {
-  type CallPriority,
   type EtcdCalls,
   EtcdFault,
   get,
@@ -187,6 +186,7 @@ export class EtcdSessions {
   readonly #layout: Layout;
   readonly #work: BackgroundWork;
   readonly #listener: SessionsListener;
+  readonly #limiter: CallLimiter;
   readonly #leases: LeaseRenewal;
   readonly #byLease = new Map<number, EtcdSession>();
   /** When the next session may have to be suspended, or given up. */
@@ -204,7 +204,8 @@ export class EtcdSessions {
     this.#layout = layout;
     this.#work = work;
     this.#listener = listener;
-    const { calls, clock, times, wake } = options;
+    const { calls, clock, times, wake, nextLook } = options;
+    this.#limiter = new CallLimiter(nextLook);
     this.#leases = new LeaseRenewal({
       calls,
       clock,
@@ -246,7 +247,8 @@ export class EtcdSessions {
       try {
         const sentMs = clock.now();
         const ttlS = Math.ceil((leaseMs + graceMs) / 1_000);
-        const was = await calls.grantLease(session.lease, ttlS, session.caller);
+        const grant = () => calls.grantLease(session.lease, ttlS);
+        const was = await this.#limiter.run(grant, { ...session.caller, isNew: true });
         this.answeredMs = clock.now();
         const outcome = await this.transact({
           when: [unchanged(key, 0)],
@@ -298,14 +300,14 @@ export class EtcdSessions {
     const endsMs = clock.now() + session.terms.leaseMs + session.terms.graceMs;
     for (let attempt = 0; clock.now() < endsMs && !this.#work.isClosed; attempt++) {
       try {
-        const outcome = await calls.transact({
+        const outcome = await this.transact({
           when: [unchanged(key, session.epoch)],
           then: [remove(key), ...keys.map(remove)],
           otherwise: [get(key)],
-        }, session.caller);
+        }, session);
         const entry = outcome.answers[0]?.entries[0];
         if (!entry) {
-          await calls.revokeLease(session.lease, session.caller);
+          await this.#limiter.run(() => calls.revokeLease(session.lease), session.caller);
           return undefined;
         }
         // It must not be ended here.
@@ -348,30 +350,35 @@ export class EtcdSessions {
 
   /**
    * Carries out a transaction for a session, whose `otherwise` begins with a get of the session's key.
-   * `build` is called for each attempt; if it returns undefined, the transaction is given up. Late and double
-   * copies must be harmless, unless `fences`: then the epoch is raised before another attempt. Resolves to
-   * undefined when it was given up, or the session has ended. Throws an {@link EtcdFault} when etcd refuses;
-   * an ambiguous one after an attempt that may have been carried out.
+   * `build` is called for each attempt, when that is sent; if it returns undefined, the transaction is given
+   * up. Late and double copies must be harmless, unless `fences`: then the epoch is raised before another
+   * attempt. Resolves to undefined when it was given up, or the session has ended. Throws an
+   * {@link EtcdFault} when etcd refuses; an ambiguous one after an attempt that may have been carried out.
    */
   async decide(
     session: EtcdSession,
     build: (guard: Guard, isRepeated: boolean) => Transaction | undefined,
     { fences = false, isNew = false } = {},
   ): Promise<Outcome | undefined> {
-    for (let attempt = 0, isRepeated = false, mustFence = false, sentEpoch = 0;; attempt++) {
+    let isRepeated = false;
+    let sentEpoch = 0;
+    const isOver = () => session.stage === "over" || this.#work.isClosed;
+    const send = async () => {
+      const guard = { session: session.id, epoch: sentEpoch = session.epoch, lease: session.lease };
+      const transaction = isOver() ? undefined : build(guard, isRepeated);
+      return transaction && await this.#send(transaction);
+    };
+    for (let attempt = 0, mustFence = false;; attempt++) {
       await session.opened;
-      if (session.stage === "over" || this.#work.isClosed) return undefined;
+      if (isOver()) return undefined;
       try {
         if (mustFence) {
           await this.#fence(session, { above: sentEpoch });
           mustFence = false;
           continue;
         }
-        const guard = { session: session.id, epoch: sentEpoch = session.epoch, lease: session.lease };
-        const transaction = build(guard, isRepeated);
-        if (!transaction) return undefined;
-        const outcome = await this.transact(transaction, session, { isNew: isNew && !isRepeated });
-        if (outcome.succeeded || this.#isCurrent(session, guard, outcome)) return outcome;
+        const outcome = await this.#limiter.run(send, { ...session.caller, isNew: isNew && !isRepeated });
+        if (!outcome || outcome.succeeded || this.#isCurrent(session, sentEpoch, outcome)) return outcome;
       } catch (error) {
         if (!(error instanceof EtcdFault)) throw error;
         const { message, reason, ambiguous } = error;
@@ -387,7 +394,7 @@ export class EtcdSessions {
   }
 
   /** Whether a transaction failed for another reason than an old epoch. An old epoch is updated. */
-  #isCurrent(session: EtcdSession, { epoch }: Guard, { answers }: Outcome): boolean {
+  #isCurrent(session: EtcdSession, epoch: number, { answers }: Outcome): boolean {
     if (session.stage === "over") return false;
     const entry = answers[0]?.entries[0];
     if (entry?.modified === epoch) return true;
@@ -416,9 +423,13 @@ export class EtcdSessions {
   }
 
   /** Carries out a transaction once, maybe for a session, and records the revision of its writes. */
-  async transact(transaction: Transaction, session?: EtcdSession, { isNew = false } = {}): Promise<Outcome> {
+  transact(transaction: Transaction, session?: EtcdSession): Promise<Outcome> {
+    return this.#limiter.run(() => this.#send(transaction), session?.caller);
+  }
+
+  async #send(transaction: Transaction): Promise<Outcome> {
     try {
-      const outcome = await this.#options.calls.transact(transaction, { isNew, ...session?.caller });
+      const outcome = await this.#options.calls.transact(transaction);
       this.answeredMs = this.#options.clock.now();
       if (hasChanged(outcome)) this.writtenRevision = Math.max(this.writtenRevision, outcome.revision);
       // A full database refuses every transaction that has a put, even if that would not be done.
@@ -506,7 +517,9 @@ export class EtcdSessions {
     let isSent = false;
     for (let attempt = 0; clock.now() < endsMs && !this.#work.isClosed; attempt++) {
       try {
-        const found = (await calls.list({ key, end: `${key}\0`, limit: 1 })).entries[0];
+        const found = (await this.#limiter.run(() =>
+          calls.list({ key, end: `${key}\0`, limit: 1 })
+        )).entries[0];
         const value = parseSession(found?.value);
         const isProven = client.isProven(value?.digest ?? "", value?.subject ?? "");
         if (!found || value?.digest === undefined || !isProven || !client.isWanted()) return undefined;

@@ -5,18 +5,16 @@
  * @module
  */
 import { deepEqual, equal, ok } from "node:assert/strict";
-import type { EtcdCalls, Transaction } from "../../../../../server/store/etcd/calls.ts";
+import type { Transaction } from "../../../../../server/store/etcd/calls.ts";
 import type { EtcdStore } from "../../../../../server/store/etcd/etcd_store.ts";
-import { CallLimiter } from "../../../../../server/store/etcd/grpc_calls.ts";
 import type { SessionId } from "../../../../../server/store/store.ts";
 import type { Acquire } from "../../../../../server/lock/commands.ts";
 import { WaitQueue } from "../../../../../server/lock/queue.ts";
 import { Resource } from "../../../../../server/lock/resource.ts";
 import { slotNames } from "../../../../../server/lock/slots.ts";
-import { FakeEtcd } from "../../../../support/fake_etcd.ts";
 import { breathe, countCalls, said, steps, turnsPass } from "../../../../support/stage_steps.ts";
 import { playOnStores } from "../../../../support/store_scenario.ts";
-import { EtcdStage, FakeEtcdStage } from "../../../../support/store_stage.ts";
+import { FakeEtcdStage } from "../../../../support/store_stage.ts";
 
 /** How many transactions a scenario takes. */
 async function cost(stage: FakeEtcdStage, scenario: string): Promise<number> {
@@ -388,16 +386,7 @@ for (
 }
 
 Deno.test("[P-86] EtcdStore: a session that releases a thousand locks holds no renewal of another one up", async () => {
-  const etcd = new FakeEtcd();
-  const limiter = new CallLimiter();
-  const calls = (): EtcdCalls => {
-    const quick = etcd.calls();
-    return {
-      ...quick,
-      transact: (transaction, priority) => limiter.run(() => quick.transact(transaction), priority),
-    };
-  };
-  await using stage = new EtcdStage({ calls, daemons: 1 });
+  await using stage = new FakeEtcdStage({ daemons: 1 });
   const [store] = stage.stores as [EtcdStore];
   const [a, b] = ["a", "b"] as [SessionId, SessionId];
   const ids = Array.from({ length: 1_000 }, (_, index) => index + 1);
@@ -496,27 +485,26 @@ Deno.test("[P-86] EtcdStore: a thousand reads take a few calls, and none when th
 });
 
 Deno.test("[P-86] EtcdStore makes all calls for a session in the turns of its account", async () => {
-  const etcd = new FakeEtcd();
-  const callers = new Set<string>();
-  const calls = (): EtcdCalls => {
-    const quick = etcd.calls();
-    const transact: EtcdCalls["transact"] = (transaction, { session, account } = {}) => {
-      if (session !== undefined) callers.add(`${session} of ${account}`);
-      return quick.transact(transaction);
-    };
-    return { ...quick, transact };
-  };
-  await using stage = new EtcdStage({ calls, daemons: 1 });
+  await using stage = new FakeEtcdStage({ daemons: 1 });
   const [store] = stage.stores as [EtcdStore];
-  const session = "a" as SessionId;
-  store.openSession(session, undefined, stage.nowMs, { graceMs: 0, account: "eve" });
-  store.acquire({ session, request: 1, names: ["x"], mode: "EX", waitMs: 0 }, stage.nowMs);
+  const sessions = Array.from({ length: 200 }, (_, index) => `eve${index}` as SessionId);
+  const [a, mode] = ["a" as SessionId, "EX"] as const;
+  for (const session of [...sessions, a]) {
+    store.openSession(session, undefined, 0, { graceMs: 0, account: session === a ? "ann" : "eve" });
+    store.acquire({ session, request: 1, names: [session], mode, waitMs: 0 }, 0);
+  }
   await stage.settle();
-  const token = store.holdingsOf(session).locks[0]?.token ?? 0;
-  store.break({ session, request: 2, name: "x", token, reason: "test" });
+  ok(stage.effects.findIndex(({ session }) => session === a) < 20);
+  stage.effects = [];
+  for (const session of sessions) {
+    const token = store.holdingsOf(session).locks[0]?.token ?? 0;
+    store.break({ session, request: 2, name: session, token, reason: "test" });
+  }
+  const before = stage.etcd.transactions;
+  store.renew({ session: a, request: 2, lock: 1 });
+  while (!stage.effects.some(({ session }) => session === a)) await turnsPass(1);
+  ok(stage.etcd.transactions - before < 100, `${stage.etcd.transactions - before} came first`);
   await stage.settle();
-  deepEqual(said(stage), ["broken a2", "granted a1", "lost a1 broken"]);
-  deepEqual([...callers], ["a of eve"]);
 });
 
 Deno.test("[P-86] EtcdStore holds a client up that has tens of thousands of unanswered commands, until it is answered", async () => {
@@ -569,7 +557,7 @@ Deno.test("[P-43] EtcdStore does not carry out later what it has refused, since 
   }
   await turnsPass(3);
   stage.nowMs = 5_000;
-  stage.tick();
+  await tickAll(stage);
   equal(said(stage).filter((each) => each.endsWith("STORE_UNAVAILABLE")).length, 1_000);
   stage.etcd.isDown = false;
   const before = stage.etcd.transactions;
@@ -585,16 +573,64 @@ function askMany(stage: FakeEtcdStage, wishes: readonly Pick<Acquire, "names" | 
   return { store, session };
 }
 
-Deno.test("[P-86] EtcdStore lets the event loop go on between requests that have waited to be sent", async () => {
-  await using stage = new FakeEtcdStage();
-  const wish = { names: ["x"], mode: "PR", waitMs: 0 } as const;
-  askMany(stage, [{ ...wish, mode: "EX", waitMs: 1_000 }, ...Array(300).fill(wish)]);
-  let most = 0;
-  for (let seen = 0; seen < 301; seen = stage.effects.length) {
-    await turnsPass(1);
-    most = Math.max(most, stage.effects.length - seen);
+/** Has a thousand deadlines handled, as by a daemon: in several turns. */
+async function tickAll(stage: FakeEtcdStage): Promise<void> {
+  for (let turn = 0; turn < 10; turn++) {
+    await turnsPass(2);
+    stage.tick();
   }
-  ok(most < 200, `${most} in one turn`);
+}
+
+/** Has the sockets of a stage wait for their turn until the returned function is called. */
+function holdSocketsUp(stage: FakeEtcdStage): () => void {
+  const [{ nextLook }, look] = [stage, Promise.withResolvers<void>()];
+  stage.nextLook = () => look.promise;
+  return () => {
+    stage.nextLook = nextLook;
+    look.resolve();
+  };
+}
+
+Deno.test("[P-86] EtcdStore makes few calls, and ends few of many locks, before the sockets have a turn", async () => {
+  await using stage = new FakeEtcdStage({ daemons: 1 });
+  const wishes = Array.from({ length: 1_000 }, (_, index) => {
+    return { names: [`x${index}`], mode: "EX", waitMs: 0, ttlMs: 1_000 } as const;
+  });
+  await stage.settle();
+  let look = holdSocketsUp(stage);
+  const { store } = askMany(stage, wishes);
+  await breathe();
+  ok(stage.etcd.transactions < 20, `${stage.etcd.transactions} calls`);
+  look();
+  await stage.settle();
+  equal(store.lockCount, 1_000);
+  look = holdSocketsUp(stage);
+  stage.nowMs = 1_000;
+  for (let turn = 0; turn < 10; turn++) stage.tick();
+  ok(store.lockCount > 500, `${store.lockCount} are left`);
+  ok(store.nextDueMs > stage.nowMs, "no timer comes before the sockets");
+  look();
+  await tickAll(stage);
+  await stage.settle();
+  deepEqual([store.lockCount, stage.etcd.keys().filter((key) => key.startsWith("t/h/"))], [0, []]);
+});
+
+Deno.test("[P-27] EtcdStore sends no acquire that was cancelled while it waited for its turn", async () => {
+  await using stage = new FakeEtcdStage({ daemons: 1 });
+  await playOnStores(stage, "a 1 EX -> +a1");
+  const [store, session] = [stage.stores[0]!, "a" as SessionId];
+  const [look, before] = [holdSocketsUp(stage), stage.etcd.transactions];
+  const ids = Array.from({ length: 200 }, (_, index) => index + 2);
+  for (const request of ids) {
+    store.acquire({ session, request, names: [`x${request}`], mode: "EX", waitMs: 0 }, 0);
+  }
+  await breathe();
+  for (const target of ids) store.cancel(session, 1_000 + target, target);
+  look();
+  await stage.settle();
+  equal(store.lockCount, 1);
+  // Those that were sent at once, and what takes them back.
+  ok(stage.etcd.transactions - before < ids.length / 4, `${stage.etcd.transactions - before} calls`);
 });
 
 Deno.test("[P-86] EtcdStore looks first where a wait for several names was blocked before", async () => {

@@ -1,0 +1,87 @@
+import { deepEqual, equal, ok, rejects } from "node:assert/strict";
+import { CallLimiter, type CallPriority, CALLS_MAX } from "../../../../../server/store/etcd/background.ts";
+import { turnsPass } from "../../../../support/stage_steps.ts";
+
+Deno.test("CallLimiter lets so many work at a time, the others in their order, also behind one that fails", async () => {
+  const turns = new CallLimiter(() => Promise.resolve());
+  const begun: number[] = [];
+  const ends: PromiseWithResolvers<void>[] = [];
+  const works = Array.from({ length: CALLS_MAX + 3 }, (_, index) =>
+    turns.run(() => {
+      begun.push(index);
+      return (ends[index] = Promise.withResolvers<void>()).promise;
+    }));
+  await turnsPass(1);
+  equal(begun.length, CALLS_MAX);
+  const failed = rejects(works[5] as Promise<void>, /no/);
+  ends[5]?.reject(new Error("no"));
+  await failed;
+  ends[0]?.resolve();
+  await works[0];
+  await turnsPass(1);
+  deepEqual(begun.slice(CALLS_MAX), [CALLS_MAX, CALLS_MAX + 1]);
+  for (const end of ends) end.resolve();
+  await works[CALLS_MAX + 1];
+  ends[CALLS_MAX + 2]?.resolve();
+  await works[CALLS_MAX + 2];
+  let most = 0;
+  let now = 0;
+  const order: number[] = [];
+  await Promise.all(Array.from({ length: 20 * CALLS_MAX }, (_, index) =>
+    turns.run(async () => {
+      order.push(index);
+      most = Math.max(most, ++now);
+      await turnsPass(1);
+      now--;
+    })));
+  equal(most, CALLS_MAX, "every turn was given back");
+  deepEqual(order, [...order.keys()]);
+});
+
+/** Has calls wait while the limit is reached, and returns their names in the order of their turns. */
+async function turnsOf(calls: readonly (CallPriority & { readonly name: string })[]): Promise<string[]> {
+  const limiter = new CallLimiter(() => Promise.resolve());
+  const end = Promise.withResolvers<void>();
+  const running = Array.from({ length: CALLS_MAX }, () => limiter.run(() => end.promise));
+  await turnsPass(1);
+  const order: string[] = [];
+  const waiting = calls.map(({ name, ...priority }) => {
+    return limiter.run(() => Promise.resolve(order.push(name)).then(() => {}), priority);
+  });
+  end.resolve();
+  await Promise.all([...running, ...waiting]);
+  return order;
+}
+
+Deno.test("CallLimiter has calls that begin something new wait behind those that go on with it", async () => {
+  const order = await turnsOf([
+    { name: "new 1", isNew: true },
+    { name: "new 2", isNew: true },
+    { name: "release 1" },
+    { name: "release 2" },
+  ]);
+  deepEqual(order, ["release 1", "release 2", "new 1", "new 2"]);
+});
+
+Deno.test("[P-86] CallLimiter lets sessions take turns, each with its calls in their order", async () => {
+  const many = Array.from({ length: 1_000 }, (_, index) => ({ name: `a${index}`, session: "a" }));
+  const others = [{ name: "b0", session: "b" }, { name: "nobody's" }, { name: "b1", session: "b" }];
+  const order = await turnsOf([...many, ...others]);
+  deepEqual(order.slice(0, 6), ["a0", "b0", "nobody's", "a1", "b1", "a2"]);
+  deepEqual(order.filter((name) => name.startsWith("a")), many.map(({ name }) => name));
+});
+
+Deno.test("[P-86] CallLimiter lets accounts take turns, however many sessions one has", async () => {
+  const many = Array.from({ length: 1_000 }, (_, index) => {
+    return { name: `a${index}`, session: `a${index}`, account: "a" };
+  });
+  const others = ["b0", "b1"].map((name) => ({ name, session: name, account: "b" }));
+  const order = await turnsOf([...many, ...others]);
+  deepEqual(order.slice(0, 5), ["a0", "b0", "a1", "b1", "a2"]);
+});
+
+Deno.test("[P-86] CallLimiter makes new calls although others never cease to wait", async () => {
+  const renewals = Array.from({ length: 1_000 }, (_, index) => ({ name: `renewal ${index}` }));
+  const order = await turnsOf([...renewals, { name: "new", isNew: true }]);
+  ok(order.indexOf("new") < 10, `it was number ${order.indexOf("new")}`);
+});
