@@ -133,7 +133,7 @@ export async function release(words: Words): Promise<number> {
     return EXIT_CODES.ok;
   }
   let wasHeld = false;
-  const code = await withSession(key, readServers(words), async ({ requests, hello: { locks = [] } }) => {
+  const giveBack = async ({ requests, hello: { locks = [] } }: ResumedSession) => {
     // A repetition finds no lock when only the answer to the release was lost.
     wasHeld ||= locks.length > 0;
     // Answered when the lock is free for others, which the end of a session is not.
@@ -144,7 +144,8 @@ export async function release(words: Words): Promise<number> {
       if (!isPassing && !(error instanceof ConnectionError)) throw error;
     });
     return wasHeld;
-  });
+  };
+  const code = await withSession(key, readServers(words), giveBack, { mayBeGone: () => wasHeld });
   const keyFile = words.text("key-file");
   if (keyFile !== undefined) removeKeyFile(keyFile);
   return code;
@@ -152,12 +153,14 @@ export async function release(words: Words): Promise<number> {
 
 /**
  * Resumes the session of a key for `work`, which may be repeated and resolves to whether the lock was held.
- * Resolves to the exit code: that of a loss when the lock has ended.
+ * Resolves to the exit code: that of a loss when the lock has ended. `mayBeGone` returns whether the end of
+ * the session is a success by now.
  */
 async function withSession(
   key: Resume,
   servers: Servers,
   work: (session: ResumedSession) => Promise<boolean>,
+  { mayBeGone = (): boolean => false } = {},
 ): Promise<number> {
   let session: ResumedSession;
   for (let round = 0;; round++) {
@@ -165,6 +168,7 @@ async function withSession(
       session = await resume(key, servers);
     } catch (error) {
       if (!(error instanceof LockError) || error.code !== "SESSION_GONE") throw error;
+      if (mayBeGone()) return EXIT_CODES.ok;
       tell(ENDED);
       return EXIT_CODES.lost;
     }

@@ -437,6 +437,8 @@ class Lock:
         self._until = _end_of(_now() if self._is_late else sent, min(self._ttl, self._max_hold))
         self._renew_at = sent + self._ttl / 3
         self._last_change = 0
+        # The program may have stood still since the server last vouched for the session [P-18].
+        self._proof = session.ping() if _now() >= session.valid_until else None
         session.keep(self._id, self)
 
     def __repr__(self) -> str:
@@ -534,14 +536,15 @@ class Lock:
 
     def _confirm(self) -> None:
         """Makes sure that a lock that was just granted is held."""
-        if _now() >= self._session.valid_until:
-            self._session.ping().result()
+        if self._proof is not None:
+            self._proof.result()
         if self._is_late:
             self.renew()
         self.check()
 
     def _end(self) -> float:
-        return min(self._until, self._session.alive_until, self._session.valid_until)
+        is_asked = self._proof is not None and not self._proof.answered.is_open
+        return min(self._until, self._session.alive_until, math.inf if is_asked else self._session.valid_until)
 
     def _look(self) -> None:
         """Loses the lock when its end has come by the clock. Any thread may find that out: see `_lose`."""
@@ -604,28 +607,28 @@ class _Latch:
     """
 
     def __init__(self) -> None:
-        self._is_open = False
+        self.is_open = False
         self._waiting: Set[threading.Lock] = set()  # a lock for each, so that an interrupt concerns only one
 
     def open(self) -> None:
-        self._is_open = True
+        self.is_open = True
         for waiting in list(self._waiting):
             with contextlib.suppress(RuntimeError):  # It was released before.
                 waiting.release()
 
     def wait(self, timeout: float = -1) -> bool:
-        if not self._is_open and not _may_wait():
+        if not self.is_open and not _may_wait():
             raise LockTimeout("Cannot wait here: this thread would take the answer", "TIMEOUT")
         waiting = threading.Lock()
         waiting.acquire()
         self._waiting.add(waiting)
         try:
-            if not self._is_open:
+            if not self.is_open:
                 waiting.acquire(timeout=timeout)
         finally:
             self._waiting.discard(waiting)
         _end_daemon()
-        return self._is_open
+        return self.is_open
 
 
 class _Lost(threading.Event):

@@ -968,6 +968,19 @@ class ClockTest(unittest.TestCase):
                 with distrilock.connect([one.url, two.url]) as client:
                     self.assertTrue(client.acquire("a").held)
 
+    def test_grant_after_a_pause_is_held_if_the_server_vouches_for_it_again(self) -> None:
+        really, asleep = distrilock._now, [0.0]
+        for ping in ({"validFor": 60_000}, {}):
+            with FakeServer({"validFor": 60_000}) as server:
+                server.ping = ping
+                server.before["acquire"] = lambda: asleep.__setitem__(0, asleep[0] + 70)
+                with mock.patch("distrilock._now", lambda: really() + asleep[0]):
+                    with distrilock.connect(server.url) as client:
+                        if ping:
+                            self.assertTrue(client.acquire("a").held)
+                        else:
+                            self.assertRaises(distrilock.LockLost, client.acquire, "a")
+
     def test_client_that_stood_still_for_longer_than_its_grace_says_bye(self) -> None:
         really = distrilock._now
         with FakeServer({"grace": 1_500, "secret": "x"}) as server, distrilock.connect(server.url) as client:

@@ -126,6 +126,8 @@ export class LegacyConversation implements Conversation, SessionListener {
   readonly #asked = new Map<number, LegacyRequest>();
   /** The names that the connection holds, with the ids of their acquires. */
   readonly #held = new Map<string, number>();
+  /** Resolves when all requests are answered; set while the next one waits for that. */
+  #answered: PromiseWithResolvers<void> | undefined;
   #session: Session | undefined;
   #lastId = 0;
 
@@ -144,8 +146,9 @@ export class LegacyConversation implements Conversation, SessionListener {
     return this.#access?.account;
   }
 
+  /** Requests are carried out one at a time: a release needs the result of its acquire. */
   get backlog(): Promise<void> | undefined {
-    return this.#session?.backlog;
+    return this.#asked.size === 0 ? undefined : (this.#answered ??= Promise.withResolvers<void>()).promise;
   }
 
   /** A client that is known counts from the start, and ends with its access key, though it may never ask. */
@@ -199,6 +202,8 @@ export class LegacyConversation implements Conversation, SessionListener {
   ended(): void {
     this.#session?.end();
     this.#session = undefined;
+    this.#asked.clear();
+    this.#answered?.resolve();
   }
 
   hear(effect: Effect): void {
@@ -254,6 +259,8 @@ export class LegacyConversation implements Conversation, SessionListener {
     const request = this.#asked.get(id);
     if (!request) return;
     this.#asked.delete(id);
+    this.#answered?.resolve();
+    this.#answered = undefined;
     this.#say(request, came);
   }
 

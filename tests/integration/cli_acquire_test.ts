@@ -11,6 +11,7 @@ import {
 } from "../support/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../support/etcd_cluster.ts";
 import { eventually, within } from "../support/eventually.ts";
+import { Relay } from "../support/relay.ts";
 import { runTool } from "../support/tools.ts";
 
 /** A daemon, and a file for a key. */
@@ -104,6 +105,21 @@ Deno.test("a lock of acquire outlives its daemon, and is released at the next on
     // The first of the daemons is gone.
     await run(`${daemon.url},${next.url}`, `release --key-file ${keyFile}`, 0);
     await run(next.url, "lock deploy -n -- true", 0);
+  }));
+
+Deno.test("release succeeds when its answer is lost, and its session is gone by then", () =>
+  scene(async (daemon, keyFile) => {
+    await run(daemon.url, `acquire deploy --ttl 1m --key-file ${keyFile}`, 0);
+    using relay = await Relay.open(daemon.tcpPort);
+    relay.deafenAt("releaseAll");
+    await using client = await connect(daemon.url);
+    const [holder] = (await client.who("deploy")).held;
+    const released = run(`distrilock://127.0.0.1:${relay.port}`, `release --key-file ${keyFile}`, 0);
+    await client.acquire("deploy");
+    // A restart ends a session without locks, too.
+    await run(daemon.url, `kick --reason test -- ${holder?.session}`, 0);
+    relay.cut();
+    await released;
   }));
 
 Deno.test("acquire prints the key for a shell, with which verify, renew and release find the lock", () =>

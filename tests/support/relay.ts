@@ -11,6 +11,7 @@ export class Relay implements Disposable {
   readonly #sockets = new Set<Socket>();
   readonly #farSockets = new Set<Socket>();
   #isMute = false;
+  #lastWord: string | undefined;
 
   private constructor(server: Server) {
     this.#server = server;
@@ -52,6 +53,11 @@ export class Relay implements Disposable {
     this.#isMute = true;
   }
 
+  /** Passes no more answers on over a connection, once its client has sent that word. */
+  deafenAt(word: string): void {
+    this.#lastWord = word;
+  }
+
   /** Hangs up on the daemon alone: the client hears nothing of it, or of anything else. */
   desert(): void {
     this.mute();
@@ -76,6 +82,8 @@ export class Relay implements Disposable {
   #join(near: Socket, far: Socket): void {
     near.setNoDelay(true);
     this.#farSockets.add(far);
+    const word = this.#lastWord;
+    if (word) near.on("data", (bytes) => bytes.includes(word) && far.unpipe(near));
     for (const [one, other] of [[near, far], [far, near]] as const) {
       this.#sockets.add(one);
       one.pipe(other);

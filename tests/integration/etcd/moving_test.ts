@@ -5,12 +5,12 @@
  */
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { connect } from "../../../client/mod.ts";
-import { COMMAND, REASON } from "../../../server/dialect/legacy.ts";
+import { COMMAND, REASON, RESULT } from "../../../server/dialect/legacy.ts";
 import { type Place, scrapeLocks, startDaemonProcess, temporaryDirectory } from "../../support/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../../support/etcd_cluster.ts";
 import { eventually, within } from "../../support/eventually.ts";
 import { connectRaw } from "../../support/raw_peer.ts";
-import { RawWebSocket } from "../../support/raw_web_socket.ts";
+import { OPCODE, RawWebSocket, webSocketBytes } from "../../support/raw_web_socket.ts";
 import { RestPeer } from "../../support/rest_peer.ts";
 
 const FLAGS = ["--etcd-lease", "3s", "--heartbeat", "1s"];
@@ -198,6 +198,35 @@ Deno.test({
     };
     deepEqual(await reasons(two), [REASON.otherProcess, REASON.notFound]);
     deepEqual(await reasons(one), [REASON.otherSession, REASON.otherSession]);
+  },
+});
+
+Deno.test({
+  name: "[L-7] [L-8] [L-9] requests of the original distrilock that come together are carried out in turn",
+  ignore: NO_ETCD !== undefined,
+  async fn() {
+    await using cluster = await EtcdCluster.start({ members: 1 });
+    using directory = temporaryDirectory();
+    await using daemon = await startDaemonProcess(directory.path, ["--etcd", cluster.urls, ...FLAGS]);
+    using peer = await RawWebSocket.connect(daemon, "/distrilock");
+    const { acquire, verify, release, peek } = COMMAND;
+    const commands = [acquire, acquire, verify, release, peek];
+    await peer.write(
+      new Uint8Array(commands.flatMap((Command) => {
+        const text = JSON.stringify({ VersionMajor: 0, VersionMinor: 1, Command, LockName: "a" });
+        return [...webSocketBytes({ opcode: OPCODE.text, payload: new TextEncoder().encode(text) })];
+      })),
+    );
+    for (const command of commands) {
+      const { Command, Result, IsLocked } = JSON.parse(
+        new TextDecoder().decode((await peer.hear())?.payload),
+      );
+      deepEqual([Command, Result, IsLocked], [
+        command,
+        RESULT.success,
+        command === acquire || command === verify,
+      ]);
+    }
   },
 });
 
