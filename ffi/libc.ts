@@ -80,6 +80,10 @@ const FILE_MODE = 0o600;
 const DIRECTORY_MODE = 0o700;
 /** The group of a directory may create files there. */
 const S_IWGRP = 0o020;
+/** All may create files there. */
+const S_IWOTH = 0o002;
+/** Only its owner may remove a file there. */
+const S_ISVTX = 0o1000;
 /** New files in the directory get its group. */
 const S_ISGID = 0o2000;
 const S_IFMT = 0o170000;
@@ -452,7 +456,9 @@ export class Libc implements FileCalls, PollCalls, Disposable {
     this.#setPath(directory || ".");
     if (this.#call.statx(AT_FDCWD, this.#path, 0, STATX_OWNER, this.#statx) === -1) return undefined;
     const [user = 0, group = 0, mode = 0] = this.#statx.subarray(5, 8);
-    return { user, group, isForGroup: (mode & S_IWGRP) !== 0, inherited: mode & S_ISGID };
+    // As /tmp: it was not given to its group.
+    const isPublic = (mode & (S_ISGID | S_ISVTX | S_IWOTH)) === (S_ISVTX | S_IWOTH);
+    return { user, group, isForGroup: (mode & S_IWGRP) !== 0 && !isPublic, inherited: mode & S_ISGID };
   }
 
   /** Changes the owner and group of a new file, if this user may: only root can change the owner. */

@@ -22,6 +22,7 @@ export function orSay<T>(what: string, work: () => T): T {
   } catch (error) {
     if (!isOfSystem(error)) throw error;
     const { code } = error as { readonly code?: unknown };
-    throw Object.assign(new Error(`${what}: ${error.message}`, { cause: error }), { code });
+    const advice = code === "EACCES" ? "; if another user, such as root, has made it, want chown" : "";
+    throw Object.assign(new Error(`${what}: ${error.message}${advice}`, { cause: error }), { code });
   }
 }

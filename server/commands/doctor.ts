@@ -4,6 +4,7 @@
  *
  * @module
  */
+import { dirname } from "node:path";
 import { Words } from "../../client/cli/command.ts";
 import { OUTPUT_OPTION, resultText } from "../../client/cli/output.ts";
 import { errnoName, lockRefused } from "../../ffi/errno.ts";
@@ -53,25 +54,31 @@ async function examineEtcd(config: Config): Promise<readonly Finding[]> {
 function examine({ directory, limits, libc: path }: Config): readonly Finding[] {
   using libc = Libc.open(path ?? undefined);
   const rival = (path: string) => startRival(path, libc.path);
-  const isMade = makeDirectory(directory);
+  const made = makeDirectories(directory);
   try {
     const wallMs = SYSTEM_CLOCK.wallMs();
     const findings = examineDirectory({ calls: libc, directory, limits, wallMs, rival });
     const text = `${directory} is missing: the daemon will make it`;
-    return isMade ? [{ check: "directory", verdict: "ok", text }, ...findings] : findings;
+    return made.length > 0 ? [{ check: "directory", verdict: "ok", text }, ...findings] : findings;
   } finally {
-    if (isMade) Deno.removeSync(directory);
+    for (const path of made) Deno.removeSync(path);
   }
 }
 
-/** Returns false when the directory exists, or cannot be created: the examination reports which. */
-function makeDirectory(path: string): boolean {
+/**
+ * Creates a directory with its missing parents, and returns them, the innermost first. None when it exists,
+ * or cannot be created: the examination reports which.
+ */
+function makeDirectories(path: string, parents?: readonly string[]): readonly string[] {
   try {
     Deno.mkdirSync(path, { mode: 0o700 });
-    return true;
+    return [path, ...parents ?? []];
   } catch (error) {
     if (!isOfSystem(error) && !(error instanceof Deno.errors.NotCapable)) throw error;
-    return false;
+    const isDeep = error instanceof Deno.errors.NotFound && !parents && dirname(path) !== path;
+    if (isDeep) return makeDirectories(path, makeDirectories(dirname(path)));
+    for (const parent of parents ?? []) Deno.removeSync(parent);
+    return [];
   }
 }
 

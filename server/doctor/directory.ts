@@ -438,7 +438,8 @@ function tryOwners(calls: FileCalls, directory: string): Finding[] {
     else if (-fd !== ERRNO.EISDIR) return errnoClass(-fd) === "permission" && -fd !== ERRNO.EROFS;
     return own.uid !== 0 && !isOpenTo(own, `${directory}/${path}`);
   });
-  return judgeOwners(directory, own, closed);
+  const isOutsider = closed.some((path) => isOpenTo(own, `${directory}/${path}`, { asOwner: false }));
+  return judgeOwners(directory, own, { closed, isOutsider });
 }
 
 /** Lists the journals of sessions; none if their folder cannot be read, which is found by itself. */
@@ -455,26 +456,28 @@ function journalsIn(directory: string): string[] {
 /**
  * Whether the owner of the directory can open the file, or its group if the directory is shared with that.
  */
-function isOpenTo(directory: Deno.FileInfo, path: string): boolean {
+function isOpenTo(directory: Deno.FileInfo, path: string, { asOwner = true } = {}): boolean {
   try {
     const { uid, gid, mode } = Deno.statSync(path);
     const isOfGroup = gid === directory.gid && ((mode ?? 0) & 0o060) === 0o060;
-    return uid === directory.uid || isOfGroup || ((mode ?? 0) & 0o006) === 0o006;
+    return (asOwner && uid === directory.uid) || isOfGroup || ((mode ?? 0) & 0o006) === 0o006;
   } catch (error) {
     // The file was removed meanwhile.
-    if (error instanceof Deno.errors.NotFound) return true;
+    if (error instanceof Deno.errors.NotFound) return asOwner;
+    // Its folder is closed.
+    if (error instanceof Deno.errors.PermissionDenied) return false;
     throw error;
   }
 }
 
 /**
  * Judges whether other users have access, and whether a daemon of the directory's user, or group, can open
- * all files.
+ * all files. `isOutsider`: this user cannot open a file that the group can.
  */
 function judgeOwners(
   directory: string,
   { mode, uid, gid }: Deno.FileInfo,
-  closed: readonly string[],
+  { closed, isOutsider }: { readonly closed: readonly string[]; readonly isOutsider: boolean },
 ): Finding[] {
   const [access, owners] = [findings("access"), findings("owners")];
   const isForGroup = ((mode ?? 0) & 0o020) !== 0;
@@ -487,7 +490,9 @@ function judgeOwners(
     "other users can enter or read it: they may see names and values of locks, and keep locks from all",
     move ?? `chmod -R o-rwx ${place}`,
   );
-  const give = isForGroup
+  const give = isOutsider
+    ? `add this user to group ${gid ?? 0}, also if it owns the directory: usermod -aG ${gid ?? 0} USER`
+    : isForGroup
     ? `chgrp -RH ${gid ?? 0} ${place} && chmod -R g+rwX ${place}`
     : `chown -RH ${uid ?? 0}:${gid ?? 0} ${place}`;
   const [first] = closed;

@@ -155,9 +155,7 @@ function openSink(path: string): AuditSink {
     try {
       return open(O_WRONLY);
     } catch (error) {
-      const failure = error as Error & { code?: unknown };
-      if (failure.code === "EACCES") failure.message += "; if another user has made it, want chown";
-      if (failure.code !== "ENXIO") throw error;
+      if ((error as { code?: unknown }).code !== "ENXIO") throw error;
       // A pipe that has no reader yet opens only for both (fifo(7)).
       return open(O_RDWR);
     }

@@ -65,7 +65,7 @@ Deno.test("doctor tries the directory, with a second process too, and says so fo
 
 Deno.test("doctor says that a missing directory will be made, and tries it out", async () => {
   using parent = temporaryDirectory();
-  const directory = `${parent.path}/locks`;
+  const directory = `${parent.path}/new/locks`;
   const { code, stdout } = await run(["-A"], ["doctor", "--directory", directory, "-o", "json"]);
   const report: Report = JSON.parse(stdout);
   deepEqual([code, report.verdict, verdictOf(report, "locks")], [0, "ok", "ok"], stdout);
@@ -105,6 +105,37 @@ Deno.test("for a directory of everybody, as /tmp, the advice is another one, not
   const { stdout } = await run(["-A"], ["doctor", "--directory", directory.path, "-o", "json"]);
   const { advice } = (JSON.parse(stdout) as Report).findings.find(({ check }) => check === "access")!;
   equal(advice, `use a directory of its own: --directory '${directory.path}'/distrilock`);
+});
+
+Deno.test("a directory that is made in one of everybody, as /tmp, is closed to its group", async () => {
+  using parent = temporaryDirectory();
+  Deno.chmodSync(parent.path, 0o1777);
+  await using daemon = await startDaemonProcess(`${parent.path}/locks`);
+  await using client = await connect(daemon.url);
+  await client.acquire("job");
+  for (const file of ["", "job.lck"]) equal(Deno.statSync(`${parent.path}/locks/${file}`).mode! & 0o077, 0);
+});
+
+Deno.test("a user whom files are closed to is told what mends it: the group, or chown", async () => {
+  if (Deno.uid() !== 0) return console.log("not tried: only root can give files to another user");
+  using directory = temporaryDirectory();
+  const [file, others] = [`${directory.path}/job.lck`, `${directory.path}/others`];
+  Deno.writeTextFileSync(file, "");
+  Deno.mkdirSync(others, { mode: 0o700 });
+  for (const path of [file, others]) Deno.chownSync(path, NOBODY, NOBODY);
+  Deno.chownSync(directory.path, 0, NOBODY);
+  Deno.chmodSync(directory.path, 0o2770);
+  Deno.chmodSync(file, 0o660);
+  const humbly = async (...words: string[]) => {
+    const args = ["--bounding-set=-all", Deno.execPath(), "run", "-A", "--quiet", MAIN, ...words];
+    const { stdout, stderr } = await new Deno.Command("setpriv", { args, stdin: "null" }).output();
+    return new TextDecoder().decode(stdout) + new TextDecoder().decode(stderr);
+  };
+  match(await humbly("doctor", "--directory", directory.path), /usermod -aG 65534 USER/);
+  const managed = ["--etcd-managed", "127.0.0.1", "--bootstrap", "--etcd-data", others];
+  for (const flags of [managed, ["--audit-log", `${others}/audit`, "--directory", directory.path]]) {
+    match(await humbly("serve", "--address=127.0.0.1:0", "--http-address=off", ...flags), /want chown\n/);
+  }
 });
 
 Deno.test("root makes files for the user of the directory, and finds those that are closed to that one", async () => {
@@ -156,7 +187,7 @@ Deno.test("doctor ends with 1 where locks cannot be kept, and with 64 for what i
   equal(proc.code, 1);
   equal((JSON.parse(proc.stdout) as Report).verdict, "fail");
   equal(verdictOf(JSON.parse(proc.stdout), "file system"), "fail");
-  equal((await run(["-A"], ["doctor", "--directory", "/no/such"])).code, 1);
+  equal((await run(["-A"], ["doctor", "--directory", "/proc/no/such"])).code, 1);
   const unknown = await run(["-A"], ["doctor", "-o", "yaml"]);
   deepEqual([unknown.code, unknown.stdout], [64, ""]);
   match((await run(["-A"], ["doctor", "--help"])).stdout, /^Usage: distrilock doctor/);
