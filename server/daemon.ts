@@ -481,7 +481,7 @@ function openStoreFor(
         bootMs: () => libc.bootMs(),
         boot: readKernelText(libc, "/proc/sys/kernel/random/boot_id")?.trim(),
       },
-      effects: withoutPaths(directory, effects),
+      effects: reportFailures(effects, { directory, log: throttledLog(log, resources.use(new Throttle())) }),
       directory,
       calls,
       onCall,
@@ -529,14 +529,15 @@ function prepareDirectory(config: Config, libc: Libc, log: Log, clock: Clock): v
   admitDirectory({ calls: libc, directory, limits, wallMs: clock.wallMs(), log, force });
 }
 
-/** Clients are told which file is at fault, but not its path. */
-function withoutPaths(
-  directory: string,
+/** Logs the failures of a directory. Clients are told which file is at fault, but not its path. */
+function reportFailures(
   effects: (effect: StoreEffect) => void,
+  { directory, log }: { readonly directory: string; readonly log: Log },
 ): (effect: StoreEffect) => void {
   const folders = [`${directory}/`, `${Deno.realPathSync(directory)}/`];
   return (effect) => {
     if (effect.type !== "refused") return effects(effect);
+    if (effect.code === "STORE_UNAVAILABLE") log.warn("directory.failed", { error: effect.message });
     const message = folders.reduce((text, folder) => text.replaceAll(folder, ""), effect.message);
     effects({ ...effect, message });
   };

@@ -105,9 +105,12 @@ class WebSocketTransport implements Transport {
 function errorOf(event: { readonly message?: unknown }): Error {
   const { message } = event;
   if (typeof message !== "string" || message === "") {
-    return new Error("the WebSocket failed (--allow-origin?)");
+    return new Error("the WebSocket failed (--allow-origin? the port for HTTP?)");
   }
   // Deno tries again with HTTP/2 when it does not trust a certificate, and tells only how that failed.
-  const hint = message.includes("NoApplicationProtocol") ? "; is its certificate trusted (DENO_CERT)?" : "";
-  return new Error(message + hint);
+  if (message.includes("NoApplicationProtocol")) {
+    return new Error(`${message}; is its certificate trusted (DENO_CERT)?`);
+  }
+  // No runtime passes on the text of a refusal, which names the right port.
+  return new Error(/\b(400|101)\b/.test(message) ? `${message}; is that its port for HTTP?` : message);
 }

@@ -1,6 +1,6 @@
 // What those who run a daemon can see of it: /metrics against the table in docs/metrics.md, /livez and
 // /readyz through a drain.
-import { deepEqual, doesNotMatch, equal, match, ok } from "node:assert/strict";
+import { deepEqual, doesNotMatch, equal, match, ok, rejects } from "node:assert/strict";
 import { connect } from "../../mod.ts";
 import { metricName, METRICS } from "../../server/observe/metrics.ts";
 import { runCommand } from "../support/command.ts";
@@ -168,6 +168,20 @@ Deno.test("/readyz says no when the ledger of the directory was deleted", async 
   equal(status, 503);
   match(text, /^\[-\]store failed: the store cannot arbitrate now$/m);
   equal((await scrape(daemon.httpPort)).get("distrilock_store_available"), 0);
+});
+
+Deno.test("the log says why a directory fails, with the path that clients are not told", async () => {
+  using parent = temporaryDirectory();
+  const directory = `${parent.path}/locks`;
+  await using daemon = await startDaemonProcess(directory);
+  await using client = await connect(daemon.url);
+  Deno.removeSync(directory, { recursive: true });
+  await rejects(client.acquire("a"), { code: "STORE_UNAVAILABLE", message: "Cannot open a.lck: ENOENT" });
+  const line = await eventually(
+    "it is logged",
+    () => daemon.log.find(({ event }) => event === "directory.failed"),
+  );
+  equal(line.error, `Cannot open ${directory}/a.lck: ENOENT`);
 });
 
 Deno.test("the event loop lag is measured while the daemon runs", async () => {

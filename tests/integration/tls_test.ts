@@ -34,6 +34,7 @@ Deno.test({
     );
     await rejects(connect(`distrilock://${place}`), /: this port speaks TLS, want distrilocks:\/\/$/);
     await using plain = await startDaemon(`${directory.path}/plain`);
+    await rejects(connect(`ws://localhost:${plain.tcpPort}`), /is that its port for HTTP/);
     for (const port of [plain.tcpPort, plain.httpPort]) {
       await rejects(
         connect(`distrilocks://localhost:${port}`),
