@@ -178,10 +178,10 @@ class CallQueue {
     return this.#accounts.size === 0;
   }
 
-  /** Adds a call. One without a session or an account takes turns as if it had its own. */
+  /** Adds a call. All that are made for no session have one turn together. */
   add(go: () => void, { session, account = session }: CallPriority): void {
-    this.#accounts.getOrInsertComputed(account ?? go, () => new Map())
-      .getOrInsertComputed(session ?? go, () => new Set()).add(go);
+    this.#accounts.getOrInsertComputed(account, () => new Map())
+      .getOrInsertComputed(session, () => new Set()).add(go);
   }
 
   /** Removes the next call; undefined: there is none. */

@@ -213,6 +213,8 @@ export class EtcdStore implements Store {
   readonly #order = new SendOrder();
   /** Also has all waits of the cluster that end: see {@link EtcdStore.#deleteOverdue}. */
   readonly #deadlines: Heap<LocalRequest | LocalConversion | Reply | Waiter>;
+  /** Requests that have waited long for their turn. They are due, too, as soon as etcd is silent. */
+  readonly #undecided = new Set<LocalRequest | LocalConversion | Waiter>();
   readonly #dueQuota: Quota;
   /** Makes effects from the mirror's data; the last one is in `#said`. */
   readonly #answers: Answers;
@@ -230,9 +232,9 @@ export class EtcdStore implements Store {
   /** The last probe that has begun, and the one that follows it: see {@link EtcdStore.#probe}. */
   #lastProbe = Promise.resolve(true);
   #nextProbe: Promise<boolean> | undefined;
-  #promotions = 0;
-  /** Names at which further waits could be granted after the present ones. */
-  readonly #crowded = new Set<string>();
+  readonly #promotions = new Shares("promotions", PROMOTIONS_MAX);
+  /** Names at which further waits could be granted after the present ones, by the account of the next. */
+  readonly #crowded = new Map<string, Set<string>>();
   /** The clocks of hosts, by their names, with their values at monotonic zero of this daemon. */
   readonly #clocks = new Map<string, number>();
   /** When this daemon heard of waits and grants as they happened: then no other clock is needed. */
@@ -438,8 +440,11 @@ export class EtcdStore implements Store {
     const { session, isLeaving, key } = request;
     const canHold = this.#sessions.canHold(session, this.#now);
     if (isLeaving || session.stage === "over") return this.#deleteKeys(request);
-    // The lock is granted by #active.
-    if (!canHold) return void (request.state = "waiting");
+    if (!canHold) {
+      // The lock is granted by #active.
+      request.state = "waiting";
+      return this.#setDue(request, Math.max(request.waitEndsMs, request.arrivedMs + TRY_ANSWER_MS));
+    }
     this.#grant(request);
     // The lock was broken before the answer arrived.
     if (this.#mirror.revision >= revision && !this.#mirror.requests.has(key)) this.#vanished(request);
@@ -787,7 +792,9 @@ export class EtcdStore implements Store {
       const names = created.map(({ name }) => name);
       const lease = this.#mirror.sessions.get(id)?.lease ?? 0;
       const plan = this.#transactions.break({ key, mode, names, paths, places: created }, lease, note);
-      if (!(await this.#sessions.transact(plan, this.#sessions.all.get(session))).succeeded) return undefined;
+      if (!(await this.#sessions.transact(plan, this.#sessions.all.get(session)?.caller)).succeeded) {
+        return undefined;
+      }
       attempt.isDone = true;
     }
     if (meant.length > 0) await this.#catchUp(session);
@@ -804,7 +811,7 @@ export class EtcdStore implements Store {
   /** Brings the mirror to the present state of etcd: waits until it reports a new write. */
   async #catchUp(session: SessionId): Promise<void> {
     const write = { when: [], then: [put(this.#layout.barrier, "")], otherwise: [] };
-    const { revision } = await this.#sessions.transact(write, this.#sessions.all.get(session));
+    const { revision } = await this.#sessions.transact(write, this.#sessions.all.get(session)?.caller);
     await this.reached(revision);
   }
 
@@ -911,7 +918,7 @@ export class EtcdStore implements Store {
 
   #finishConversion(conversion: LocalConversion, created: number, { isWeaker = false } = {}): void {
     const { lock, mode, reply } = conversion;
-    this.#deadlines.remove(conversion);
+    this.#setDue(conversion, Infinity);
     lock.conversion = undefined;
     if (!covers(mode, "PW")) lock.openValue = undefined;
     lock.mode = mode;
@@ -928,7 +935,7 @@ export class EtcdStore implements Store {
 
   #endConversion(conversion: LocalConversion, refusal: Effect): void {
     const { lock, reply } = conversion;
-    this.#deadlines.remove(conversion);
+    this.#setDue(conversion, Infinity);
     if (lock.conversion === conversion) lock.conversion = undefined;
     this.#give(reply, refusal);
   }
@@ -1198,7 +1205,7 @@ export class EtcdStore implements Store {
     if (state === "ended") return;
     if (state === "held") this.#lockCount--;
     request.state = "ended";
-    this.#deadlines.remove(request);
+    this.#setDue(request, Infinity);
     this.#settle(session, request);
     if (session.requests.delete(id)) {
       session.names -= wanted.names.length;
@@ -1206,7 +1213,7 @@ export class EtcdStore implements Store {
     }
     if (!conversion) return;
     session.converting.delete(conversion.request);
-    this.#deadlines.remove(conversion);
+    this.#setDue(conversion, Infinity);
     conversion.isLeaving = true;
     const message = `Cannot convert ${name}: lock ${id} has ended`;
     this.#give(conversion.reply, refused(conversion.reply, "NOT_HELD", message));
@@ -1647,7 +1654,8 @@ export class EtcdStore implements Store {
 
   async #isCurrent(): Promise<boolean> {
     try {
-      await this.#sessions.transact({ when: [], then: [get(this.#layout.barrier)], otherwise: [] });
+      const read = { when: [], then: [get(this.#layout.barrier)], otherwise: [] };
+      await this.#sessions.transact(read, { account: "all reads" });
       await this.reached(this.#sessions.writtenRevision);
       if (this.available) return true;
     } catch (error) {
@@ -1772,7 +1780,6 @@ export class EtcdStore implements Store {
 
   /** Deletes a wait whose daemon should have done so, since it blocks others; again until it is gone. */
   async #deleteOverdue(known: Waiter): Promise<void> {
-    this.#setDue(known, this.#now + ANSWER_MS);
     const { id } = requestOf(known).session;
     const session = this.#mirror.sessions.get(id);
     const wait = this.#mirror.promotionOf(known);
@@ -1785,10 +1792,12 @@ export class EtcdStore implements Store {
         converts
           ? this.#transactions.withdrawConversion(guard, request, { key: converts.key, mode })
           : this.#transactions.withdraw(guard, request, created),
+        { session: id, account: "all overdue waits" },
       );
     } catch (error) {
       if (!(error instanceof EtcdFault)) throw error;
     }
+    if (known.state === "waiting") this.#setDue(known, this.#now + ANSWER_MS);
   }
 
   /** Handles a wait that ended without a grant. */
@@ -1910,7 +1919,9 @@ export class EtcdStore implements Store {
     for (const waiter of grantable(resource)) {
       const session = this.#sessions.all.get(requestOf(waiter).session.id);
       if (session?.stage !== "active" || this.#isOver(waiter)) continue;
-      if (this.#promotions >= PROMOTIONS_MAX) return void this.#crowded.add(name);
+      if (this.#promotions.refusal(session.account)) {
+        return void this.#crowded.getOrInsertComputed(session.account, () => new Set()).add(name);
+      }
       let promotion = this.#mirror.promotionOf(waiter);
       const mark = promotion && `${promotion.key} ${promotion.created}`;
       if (mark === undefined || session.promoting.has(mark)) continue;
@@ -1918,11 +1929,7 @@ export class EtcdStore implements Store {
       const promote = async () => {
         for (let attempt = 0; promotion && session.stage === "active" && !this.#work.isClosed; attempt++) {
           const isDone = await this.#promote(promotion, session);
-          for (const each of this.#crowded) {
-            if (this.#promotions >= PROMOTIONS_MAX) break;
-            this.#crowded.delete(each);
-            this.#promoteAt(each);
-          }
+          this.#promoteCrowded();
           if (isDone) break;
           // The change that blocked it will reach the mirror soon.
           await this.#work.rest(attempt);
@@ -1938,9 +1945,22 @@ export class EtcdStore implements Store {
     }
   }
 
+  /** Grants more waits of each account that has less than its share of the promotions. */
+  #promoteCrowded(): void {
+    for (const [account, names] of this.#crowded) {
+      if (this.#promotions.isFull) return;
+      for (const name of names) {
+        if (this.#promotions.refusal(account)) break;
+        names.delete(name);
+        this.#promoteAt(name);
+      }
+      if (names.size === 0) this.#crowded.delete(account);
+    }
+  }
+
   /** Tries to grant a wait; resolves to whether it is settled. */
   async #promote(promotion: Promotion, session: EtcdSession): Promise<boolean> {
-    this.#promotions++;
+    this.#promotions.add(session.account, 1);
     try {
       const outcome = await this.#sessions.decide(session, (guard) => {
         const { converts, key } = promotion;
@@ -1956,7 +1976,7 @@ export class EtcdStore implements Store {
       if (!(error instanceof EtcdFault)) throw error;
       return false;
     } finally {
-      this.#promotions--;
+      this.#promotions.add(session.account, -1);
     }
   }
 
@@ -1979,12 +1999,15 @@ export class EtcdStore implements Store {
 
   get nextDueMs(): number {
     if (!this.#untold.isEmpty) return 0;
-    return Math.min(this.#sessions.nextDueMs, this.#dueQuota.renewed ? Infinity : this.#deadlines.nextMs());
+    if (this.#dueQuota.renewed) return this.#sessions.nextDueMs;
+    const silentMs = this.#undecided.size > 0 ? this.#silentMs : Infinity;
+    return Math.min(this.#sessions.nextDueMs, this.#deadlines.nextMs(), silentMs);
   }
 
   tick(now: number): void {
     this.#sessions.tick(now);
     this.#tellMore();
+    if (now >= this.#silentMs) { for (const request of this.#undecided) this.#setDue(request, now); }
     while (!this.#dueQuota.renewed) {
       const due = this.#deadlines.takeDue(now);
       if (!due) return;
@@ -1998,14 +2021,22 @@ export class EtcdStore implements Store {
     }
   }
 
+  /** When etcd counts as silent, unless it answers before. */
+  get #silentMs(): number {
+    return this.#sessions.answeredMs + TRY_ANSWER_MS;
+  }
+
   /** Handles a request that was not granted in time, or that etcd has not answered. */
   #waitDue(request: LocalRequest, now: number): void {
     const { state, wanted, waitEndsMs, isLeaving } = request;
     if (state === "waiting" && !isLeaving) {
-      return void this.#withdraw(request, this.#blocked(request, "TIMEOUT"), { grants: true });
+      // One that never waited in etcd has its lock there, and waits for the renewal of its lease.
+      const refusal = request.waitCreated === 0
+        ? unavailable(wanted, `lock ${describeWish(request)}`)
+        : this.#blocked(request, "TIMEOUT");
+      return void this.#withdraw(request, refusal, { grants: true });
     }
-    const turnEndsMs = this.#turnEndsMs(wanted.waitMs, waitEndsMs);
-    if (!isLeaving && now < turnEndsMs) return this.#setDue(request, turnEndsMs);
+    if (!isLeaving && this.#awaitsTurn(request, wanted.waitMs, now)) return;
     // If no other party blocks it, the reason is that etcd does not answer, or refuses its new session. A
     // mirror that does not follow has holders that may be gone.
     const isOver = wanted.waitMs > 0 && now >= waitEndsMs && this.available;
@@ -2023,12 +2054,11 @@ export class EtcdStore implements Store {
 
   /** Handles a conversion that was not done in time, or that etcd has not decided. */
   #conversionDue(conversion: LocalConversion, now: number): void {
-    const { lock, mode, reply, waitMs, waitEndsMs, isWaiting, isLeaving, refusal } = conversion;
+    const { lock, mode, reply, waitMs, isWaiting, isLeaving, refusal } = conversion;
     if (isWaiting && !isLeaving) {
       return void this.#withdrawConversion(conversion, this.#blockedConversion(conversion, "TIMEOUT"));
     }
-    const turnEndsMs = this.#turnEndsMs(waitMs, waitEndsMs);
-    if (!isLeaving && now < turnEndsMs) return this.#setDue(conversion, turnEndsMs);
+    if (!isLeaving && this.#awaitsTurn(conversion, waitMs, now)) return;
     // In etcd the lock may have either mode. So its client is told of the weaker one, and the lock gets that
     // when etcd answers. Of PR and CW neither is weaker: they have to wait for etcd.
     if (covers(lock.mode, mode)) this.#giveConverted(lock, reply, mode);
@@ -2036,12 +2066,15 @@ export class EtcdStore implements Store {
   }
 
   /**
-   * Returns when a request that etcd has not decided is to be answered. If etcd answers other requests, it
-   * still has to wait for its turn to be sent, even with `wait: 0`.
+   * Lets a request that etcd has not decided wait for its turn to be sent, even with `wait: 0`, while etcd
+   * answers others. Returns false when it is to be answered now.
    */
-  #turnEndsMs(waitMs: number, waitEndsMs: number): number {
-    const endMs = waitEndsMs + (waitMs === 0 ? ANSWER_MS : TRY_ANSWER_MS);
-    return Math.min(endMs, this.#sessions.answeredMs + TRY_ANSWER_MS);
+  #awaitsTurn(request: LocalRequest | LocalConversion, waitMs: number, now: number): boolean {
+    const endMs = request.waitEndsMs + (waitMs === 0 ? ANSWER_MS : TRY_ANSWER_MS);
+    if (now >= Math.min(endMs, this.#silentMs)) return false;
+    this.#setDue(request, endMs);
+    this.#undecided.add(request);
+    return true;
   }
 
   /** Handles the end of a lock's time, or warns its holder. */
@@ -2177,12 +2210,13 @@ export class EtcdStore implements Store {
 
   #setDue(request: LocalRequest | LocalConversion | Waiter, dueMs: number): void {
     this.#deadlines.remove(request);
+    this.#undecided.delete(request);
     request.dueMs = dueMs;
     if (dueMs !== Infinity) this.#deadlines.add(request);
   }
 
   #startLife(lock: LocalRequest, now = this.#now): void {
-    this.#deadlines.remove(lock);
+    this.#setDue(lock, Infinity);
     lock.startLife(now);
     if (lock.dueMs !== Infinity) this.#deadlines.add(lock);
   }

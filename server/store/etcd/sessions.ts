@@ -50,6 +50,8 @@ export const ANSWER_MS = 5_000;
 const MARGIN = 0.05;
 /** Upper limit of the random ids of leases: the greatest safe integer of JavaScript. */
 const LEASE_ID_MAX = Number.MAX_SAFE_INTEGER;
+/** Leases with this many names are revoked one at a time: etcd answers nothing else meanwhile. */
+const LARGE_NAMES_MIN = 500;
 
 /** See the diagram above. */
 export type SessionStage = "local" | "opening" | "active" | "suspended" | "over";
@@ -191,6 +193,8 @@ export class EtcdSessions {
   readonly #byLease = new Map<number, EtcdSession>();
   /** When the next session may have to be suspended, or given up. */
   #checkDueMs = Infinity;
+  /** The end of the last lease of a large session. */
+  #largeRevoked = Promise.resolve();
 
   constructor(
     options: EtcdStoreOptions,
@@ -254,7 +258,7 @@ export class EtcdSessions {
           when: [unchanged(key, 0)],
           then: [put(key, this.#textOf(session), session.lease)],
           otherwise: [get(key)],
-        }, session);
+        }, session.caller);
         session.epoch = outcome.succeeded ? outcome.revision : outcome.answers[0]?.entries[0]?.modified ?? 0;
         // It may have ended meanwhile: #end waits for this.
         if (session.stage !== "opening") return;
@@ -295,6 +299,8 @@ export class EtcdSessions {
   async #end(session: EtcdSession, keys: readonly string[]): Promise<Fault | undefined> {
     const { calls, clock, run } = this.#options;
     const key = this.#layout.session(session.id);
+    const isLarge = session.names >= LARGE_NAMES_MIN;
+    const revoke = () => this.#limiter.run(() => calls.revokeLease(session.lease), session.caller);
     // If a lease is being created, it will exist in a moment.
     await session.opened;
     const endsMs = clock.now() + session.terms.leaseMs + session.terms.graceMs;
@@ -304,10 +310,10 @@ export class EtcdSessions {
           when: [unchanged(key, session.epoch)],
           then: [remove(key), ...keys.map(remove)],
           otherwise: [get(key)],
-        }, session);
+        }, session.caller);
         const entry = outcome.answers[0]?.entries[0];
         if (!entry) {
-          await this.#limiter.run(() => calls.revokeLease(session.lease), session.caller);
+          await (isLarge ? this.#largeRevoked = this.#largeRevoked.then(revoke, revoke) : revoke());
           return undefined;
         }
         // It must not be ended here.
@@ -422,9 +428,9 @@ export class EtcdSessions {
     if (outcome?.succeeded && !isFull) session.epoch = Math.max(session.epoch, outcome.revision);
   }
 
-  /** Carries out a transaction once, maybe for a session, and records the revision of its writes. */
-  transact(transaction: Transaction, session?: EtcdSession): Promise<Outcome> {
-    return this.#limiter.run(() => this.#send(transaction), session?.caller);
+  /** Carries out a transaction once, in the turn of `caller`, and records the revision of its writes. */
+  transact(transaction: Transaction, caller?: CallPriority): Promise<Outcome> {
+    return this.#limiter.run(() => this.#send(transaction), caller);
   }
 
   async #send(transaction: Transaction): Promise<Outcome> {
@@ -488,7 +494,7 @@ export class EtcdSessions {
           when: [unchanged(key, session.epoch)],
           then: [put(key, this.#textOf(session), session.lease)],
           otherwise: [get(key)],
-        }, session);
+        }, session.caller);
         const entry = outcome.answers[0]?.entries[0];
         if (!outcome.succeeded && !entry) return undefined;
         const { run, daemon } = parseSession(entry?.value) ?? {};
@@ -514,12 +520,12 @@ export class EtcdSessions {
     const { calls, clock, run } = this.#options;
     const key = this.#layout.session(id);
     const endsMs = clock.now() + ANSWER_MS;
+    const caller = { session: id, account: client.account };
+    const read = () => calls.list({ key, end: `${key}\0`, limit: 1 });
     let isSent = false;
     for (let attempt = 0; clock.now() < endsMs && !this.#work.isClosed; attempt++) {
       try {
-        const found = (await this.#limiter.run(() =>
-          calls.list({ key, end: `${key}\0`, limit: 1 })
-        )).entries[0];
+        const [found] = (await this.#limiter.run(read, caller)).entries;
         const value = parseSession(found?.value);
         const isProven = client.isProven(value?.digest ?? "", value?.subject ?? "");
         if (!found || value?.digest === undefined || !isProven || !client.isWanted()) return undefined;
@@ -535,7 +541,7 @@ export class EtcdSessions {
           when: [unchanged(key, found.modified)],
           then: [put(key, this.#textOf(session), found.lease)],
           otherwise: [],
-        });
+        }, caller);
         // The key was put by another daemon meanwhile, or by a lost attempt: check it again.
         if (!outcome.succeeded) continue;
         session.epoch = outcome.revision;

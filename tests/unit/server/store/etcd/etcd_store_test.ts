@@ -9,12 +9,14 @@ import type { Transaction } from "../../../../../server/store/etcd/calls.ts";
 import type { EtcdStore } from "../../../../../server/store/etcd/etcd_store.ts";
 import type { SessionId } from "../../../../../server/store/store.ts";
 import type { Acquire } from "../../../../../server/lock/commands.ts";
+import { Heap } from "../../../../../server/base/deadlines.ts";
 import { WaitQueue } from "../../../../../server/lock/queue.ts";
 import { Resource } from "../../../../../server/lock/resource.ts";
 import { slotNames } from "../../../../../server/lock/slots.ts";
-import { breathe, countCalls, said, steps, turnsPass } from "../../../../support/stage_steps.ts";
+import { FakeEtcd } from "../../../../support/fake_etcd.ts";
+import { breathe, countCalls, pass, said, steps, turnsPass } from "../../../../support/stage_steps.ts";
 import { playOnStores } from "../../../../support/store_scenario.ts";
-import { FakeEtcdStage } from "../../../../support/store_stage.ts";
+import { EtcdStage, FakeEtcdStage } from "../../../../support/store_stage.ts";
 
 /** How many transactions a scenario takes. */
 async function cost(stage: FakeEtcdStage, scenario: string): Promise<number> {
@@ -495,15 +497,13 @@ Deno.test("[P-86] EtcdStore makes all calls for a session in the turns of its ac
   }
   await stage.settle();
   ok(stage.effects.findIndex(({ session }) => session === a) < 20);
-  stage.effects = [];
   for (const session of sessions) {
     const token = store.holdingsOf(session).locks[0]?.token ?? 0;
     store.break({ session, request: 2, name: session, token, reason: "test" });
   }
-  const before = stage.etcd.transactions;
   store.renew({ session: a, request: 2, lock: 1 });
-  while (!stage.effects.some(({ session }) => session === a)) await turnsPass(1);
-  ok(stage.etcd.transactions - before < 100, `${stage.etcd.transactions - before} came first`);
+  const calls = await callsUntil(stage, a);
+  ok(calls < 100, `${calls} came first`);
   await stage.settle();
 });
 
@@ -631,6 +631,129 @@ Deno.test("[P-27] EtcdStore sends no acquire that was cancelled while it waited 
   equal(store.lockCount, 1);
   // Those that were sent at once, and what takes them back.
   ok(stage.etcd.transactions - before < ids.length / 4, `${stage.etcd.transactions - before} calls`);
+});
+
+/** Returns how many calls etcd had answered from now on when an effect for a session came. */
+async function callsUntil(stage: FakeEtcdStage, session: string): Promise<number> {
+  const before = stage.etcd.transactions;
+  stage.effects = [];
+  while (!stage.effects.some((effect) => effect.session === session)) await turnsPass(1);
+  return stage.etcd.transactions - before;
+}
+
+Deno.test("[P-86] EtcdStore renews a lock before hundreds of overdue waits are deleted", async () => {
+  await using stage = new FakeEtcdStage({ daemons: 2 });
+  const [one, two] = stage.stores as [EtcdStore, EtcdStore];
+  const b = "b" as SessionId;
+  two.openSession(b, undefined, 0);
+  two.acquire({ session: b, request: 1, names: ["x"], mode: "EX", waitMs: 0 }, 0);
+  await stage.settle();
+  askMany(stage, Array(250).fill({ names: ["x"], mode: "PR", waitMs: 1_000 }));
+  await stage.settle();
+  await one.close();
+  stage.nowMs = 6_000;
+  two.tick(stage.nowMs);
+  two.renew({ session: b, request: 2, lock: 1 });
+  const calls = await callsUntil(stage, b);
+  ok(calls < 100, `${calls} came first`);
+  await two.settled();
+  deepEqual(stage.etcd.keys().filter((key) => key.startsWith("t/w/")), []);
+});
+
+Deno.test("[P-86] EtcdStore renews a lock before hundreds of resumes of one client are refused", async () => {
+  await using stage = new FakeEtcdStage({ daemons: 1 });
+  await playOnStores(stage, "a 1 EX -> +a1");
+  const store = stage.stores[0]!;
+  const eve = { attempt: 1, isProven: () => false, isWanted: () => true, account: "eve" };
+  let refused = 0;
+  for (let id = 0; id < 500; id++) store.adoptSession(`e${id}` as SessionId, eve, () => refused++);
+  store.renew({ session: "a" as SessionId, request: 2, lock: 1 });
+  await callsUntil(stage, "a");
+  ok(refused < 100, `${refused} came first`);
+  await stage.settle();
+});
+
+Deno.test("[P-86] [I-14] EtcdStore grants a wait before hundreds of another client that became free earlier", async () => {
+  await using stage = new FakeEtcdStage({ daemons: 1 });
+  const store = stage.stores[0]!;
+  const [holder, eve, ann] = ["holder", "eve", "ann"] as [SessionId, SessionId, SessionId];
+  const ask = (session: SessionId, request: number) =>
+    store.acquire({ session, request, names: [`x${1_000 + request}`], mode: "EX", waitMs: Infinity }, 0);
+  for (const session of [holder, eve, ann]) store.openSession(session, undefined, 0);
+  for (let request = 1; request <= 400; request++) ask(holder, request);
+  for (let request = 1; request <= 400; request++) ask(request < 400 ? eve : ann, request);
+  await stage.settle();
+  void store.endSession(holder);
+  const calls = await callsUntil(stage, ann);
+  ok(calls < 250, `${calls} came first`);
+  for (let turn = 0; turn < 1_000 && store.lockCount < 400; turn++) await turnsPass(1);
+  equal(store.lockCount, 400);
+});
+
+Deno.test("[P-86] [I-17] EtcdStore has no work with requests that wait for their turn, until etcd is silent", async () => {
+  await using stage = new FakeEtcdStage({ daemons: 1 });
+  const wishes = Array.from({ length: 100 }, (_, index) => {
+    return { names: [`x${index}`], mode: "EX", waitMs: Infinity } as const;
+  });
+  await stage.settle();
+  const look = holdSocketsUp(stage);
+  const { store } = askMany(stage, wishes);
+  stage.nowMs = 4_500;
+  await breathe();
+  stage.nowMs = 5_000;
+  stage.tick();
+  // One more turn of calls.
+  look();
+  const lookAgain = holdSocketsUp(stage);
+  await breathe();
+  stage.nowMs = 5_500;
+  equal(await countCalls(Heap.prototype, "add", () => Promise.resolve(stage.tick())), 0);
+  equal(store.nextDueMs, 5_900);
+  stage.nowMs = 5_900;
+  stage.tick();
+  const refused = said(stage).filter((each) => each.endsWith("STORE_UNAVAILABLE"));
+  ok(refused.length > 0 && refused.length + store.lockCount === 100, `${refused.length} were refused`);
+  lookAgain();
+  await stage.settle();
+});
+
+Deno.test("[P-86] EtcdStore revokes the leases of large sessions one at a time", async () => {
+  const etcd = new FakeEtcd();
+  let [running, most] = [0, 0];
+  const quick = etcd.calls();
+  const revokeLease = async (lease: number) => {
+    most = Math.max(most, ++running);
+    await quick.revokeLease(lease);
+    running--;
+  };
+  await using stage = new EtcdStage({ calls: () => ({ ...quick, revokeLease }), daemons: 1 });
+  const [store, sessions] = [stage.stores[0]!, ["a", "b", "c"] as SessionId[]];
+  for (const session of sessions) {
+    store.openSession(session, undefined, 0);
+    for (let request = 1; request <= 25; request++) {
+      const names = Array.from({ length: 20 }, (_, index) => `${session}/${request}/${index}`);
+      store.acquire({ session, request, names, mode: "EX", waitMs: 0 }, 0);
+    }
+  }
+  await stage.settle();
+  await Promise.all(sessions.map((session) => store.endSession(session)));
+  deepEqual([most, etcd.leases.size], [1, 0]);
+});
+
+Deno.test("[P-27] EtcdStore ends no wait early whose grant has to wait for a late lease", async () => {
+  await using stage = new FakeEtcdStage({ daemons: 1 });
+  await playOnStores(stage, "a 1 EX -> +a1");
+  stage.etcd.renews = false;
+  await stage.at(40_000);
+  const wish = { session: "a" as SessionId, request: 2, names: ["y"], mode: "EX", waitMs: Infinity } as const;
+  stage.stores[0]!.acquire(wish, stage.nowMs);
+  stage.stores[0]!.acquire({ ...wish, request: 3, names: ["z"], waitMs: 0 }, stage.nowMs);
+  await stage.settle();
+  await stage.at(46_000);
+  deepEqual(said(stage), ["refused a3 STORE_UNAVAILABLE"]);
+  stage.etcd.renews = true;
+  await pass(stage, 3_000);
+  deepEqual(said(stage), ["granted a2"]);
 });
 
 Deno.test("[P-86] EtcdStore looks first where a wait for several names was blocked before", async () => {
