@@ -47,6 +47,8 @@ export class FakeEtcd {
   readonly leases = new Map<number, number>();
   /** Decides what becomes of the next transactions. */
   fate: (transaction: Transaction) => Fate = () => "fine";
+  /** For how many more turns of the event loop a transaction is on its way. */
+  turnsOf: (transaction: Transaction) => number = () => 0;
   /** Nobody is answered. */
   isDown = false;
   /** Whether renewals of leases are answered. */
@@ -72,6 +74,7 @@ export class FakeEtcd {
     return {
       transact: async (transaction) => {
         const fate = this.fate(transaction);
+        await turnsPass(this.turnsOf(transaction));
         await this.#answer();
         if (operationsOf(transaction) > OPERATIONS_MAX) throw fault("too many operations", {});
         const lacksSpace = puts(transaction) && fault("space exceeded", { reason: "no-space" });

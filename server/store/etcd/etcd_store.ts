@@ -439,7 +439,9 @@ export class EtcdStore implements Store {
   #holds(request: LocalRequest, revision: number): void {
     const { session, isLeaving, key } = request;
     const canHold = this.#sessions.canHold(session, this.#now);
-    if (isLeaving || session.stage === "over") return this.#deleteKeys(request);
+    if (session.stage === "over") return;
+    // The lock is taken back by #withdraw.
+    if (isLeaving) return void (request.state = "waiting");
     if (!canHold) {
       // The lock is granted by #active.
       request.state = "waiting";
@@ -512,28 +514,36 @@ export class EtcdStore implements Store {
     request.refusal = refusal;
     this.#setDue(request, this.#now + TRY_ANSWER_MS);
     return this.#queue(request, async () => {
-      const { state, session, waitCreated } = request;
-      if (state === "asking") return this.#refuse(request, refusal);
-      if (state !== "waiting") return;
+      if (request.state === "asking") return this.#refuse(request, refusal);
+      if (request.state !== "waiting") return;
       try {
-        const outcome = await this.#sessions.decide(session, (guard) => {
-          return this.#transactions.withdraw(guard, request, waitCreated);
-        });
-        if (!outcome) return;
-        const [held] = outcome.succeeded ? [] : outcome.answers.slice(1).flatMap(({ entries }) => entries);
+        const created = await this.#deleteWait(request);
         // The mirror has the tokens and values.
-        if (held && grants && await this.reached(held.created, TRY_ANSWER_MS) && !request.isAnswered) {
+        if (created && grants && await this.reached(created, TRY_ANSWER_MS) && !request.isAnswered) {
           request.isLeaving = false;
           this.#grantIfHeld(request);
           if (request.state !== "waiting") return;
+          request.isLeaving = true;
         }
-        if (held || waitCreated === 0) this.#deleteKeys(request);
+        const keys = created || request.waitCreated === 0 ? this.#keysOf(request) : [];
+        while (keys.length > 0) await this.#deleteNow(request.session, keys.splice(0, DELETES_MAX));
       } catch (error) {
         if (!(error instanceof EtcdFault)) throw error;
         this.#deleteKeys(request);
       }
-      this.#refuse(request, refusal);
+      if (request.session.stage !== "over") this.#refuse(request, refusal);
+    }, { isOrdered: true });
+  }
+
+  /** Deletes the wait of a request, if it has one. If that was granted, resolves to the revision of that. */
+  async #deleteWait(request: LocalRequest): Promise<number | undefined> {
+    const { session, waitCreated } = request;
+    if (waitCreated === 0) return undefined;
+    const outcome = await this.#sessions.decide(session, (guard) => {
+      return this.#transactions.withdraw(guard, request, waitCreated);
     });
+    if (!outcome || outcome.succeeded) return undefined;
+    return outcome.answers.slice(1).flatMap(({ entries }) => entries)[0]?.created;
   }
 
   /** Makes a refusal that names the parties that block a request. */
@@ -951,7 +961,7 @@ export class EtcdStore implements Store {
     let isBack = false;
     await this.#queue(conversion.lock, async () => {
       isBack = await this.#takeConversionBack(conversion, refusal);
-    });
+    }, { isOrdered: true });
     return isBack;
   }
 
@@ -1220,18 +1230,20 @@ export class EtcdStore implements Store {
   }
 
   /** Deletes all keys that an ended request may have, as soon as etcd is reachable. */
-  #deleteKeys({ session, mode, key, paths, wanted, conversion }: LocalRequest): void {
+  #deleteKeys(request: LocalRequest): void {
+    this.#deleteLater(request.session, this.#keysOf(request));
+  }
+
+  /** Returns all keys that a request may have. */
+  #keysOf({ mode, key, paths, wanted, conversion }: LocalRequest): string[] {
     const { names } = wanted;
     const keyOf = (section: "h" | "w", in_: typeof mode) => {
       return this.#layout.allKeysOf(section, { names, mode: in_, key, paths });
     };
     const converted = conversion ? [conversion.key, ...keyOf("h", conversion.mode)] : [];
-    this.#deleteLater(session, [
-      ...keyOf("h", mode),
-      ...keyOf("h", wanted.mode),
-      ...keyOf("w", wanted.mode),
-      ...converted,
-    ]);
+    return [
+      ...new Set([...keyOf("h", mode), ...keyOf("h", wanted.mode), ...keyOf("w", wanted.mode), ...converted]),
+    ];
   }
 
   /** Deletes keys of a session in one transaction; resolves to undefined when the session has ended. */

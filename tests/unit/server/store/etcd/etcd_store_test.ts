@@ -633,6 +633,29 @@ Deno.test("[P-27] EtcdStore sends no acquire that was cancelled while it waited 
   ok(stage.etcd.transactions - before < ids.length / 4, `${stage.etcd.transactions - before} calls`);
 });
 
+for (const isFree of [true, false]) {
+  const what = isFree ? "is being granted" : "waits";
+  Deno.test(`[I-4] [I-9] EtcdStore leaves nothing of an acquire that ${what} when its cancel is answered, or it is asked for again`, async () => {
+    for (let turns = 0; turns < 6; turns++) {
+      await using stage = new FakeEtcdStage({ daemons: 1 });
+      const [store, session] = [stage.home("a"), "a" as SessionId];
+      await playOnStores(stage, isFree ? "a 1 NL -> +a1" : "a 1 NL -> +a1\nb 1 EX -> +b1");
+      const [name = ""] = store.holdingsOf(session).locks.map(({ name }) => name);
+      const wish = { session, names: [name], mode: "EX", waitMs: Infinity, owner: "o" } as const;
+      store.acquire({ ...wish, request: 2 }, 0);
+      await turnsPass(turns);
+      // Deletes are slow, so that the new acquire could overtake them.
+      stage.etcd.turnsOf = ({ then }) => then.every((step) => step.do === "delete") ? 10 : 0;
+      store.cancel(session, 3, 2, 0);
+      store.acquire({ ...wish, request: 4 }, 0);
+      while (!stage.effects.some(({ type }) => type === "cancelled")) await turnsPass(1);
+      deepEqual(stage.etcd.keys().filter((key) => key.endsWith("a.2")), [], `after ${turns} turns`);
+      await stage.settle();
+      deepEqual(said(stage).filter((each) => each.includes("a4")), isFree ? ["granted a4"] : []);
+    }
+  });
+}
+
 /** Returns how many calls etcd had answered from now on when an effect for a session came. */
 async function callsUntil(stage: FakeEtcdStage, session: string): Promise<number> {
   const before = stage.etcd.transactions;
