@@ -184,6 +184,17 @@ Deno.test("the log says why a directory fails, with the path that clients are no
   equal(line.error, `Cannot open ${directory}/a.lck: ENOENT`);
 });
 
+Deno.test("[P-36] another daemon of the directory tells no end of a lock, which renewals would make wrong", async () => {
+  using directory = temporaryDirectory();
+  await using one = await startDaemon(directory.path);
+  await using two = await startDaemon(directory.path);
+  await using holder = await connect(one.url);
+  await using other = await connect(two.url);
+  const { token } = await holder.acquire("a", { ttl: 60_000 });
+  const seen = await eventually("the holder is known", async () => (await other.who("a")).outsideHolder);
+  deepEqual([seen.token, seen.expires], [token, undefined]);
+});
+
 Deno.test("the event loop lag is measured while the daemon runs", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);

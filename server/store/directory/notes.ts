@@ -124,9 +124,10 @@ const NOTE_BYTES_MAX = VALUE_AT - NOTE_TEXT_AT;
 
 /**
  * Writes the holder note, with the id of its writer. If it is too long, the labels are left out, then the
- * reason.
+ * reason. It has no `expires`, since no renewal writes it again.
  */
-export function writeHolderNote(calls: FileCalls, fd: number, party: HolderNote, writer?: string): void {
+export function writeHolderNote(calls: FileCalls, fd: number, holder: HolderNote, writer?: string): void {
+  const { expires: _expires, ...party } = holder;
   const { labels: _labels, ...short } = party;
   const { reason: _reason, client: _client, ...shortest } = short;
   for (const shown of [party, short, shortest]) {
