@@ -1,4 +1,5 @@
 import { deepEqual, equal, ok, rejects } from "node:assert/strict";
+import { CallLimiter } from "../../../server/store/etcd/background.ts";
 import { absent, type Change, EtcdFault, get, put, remove } from "../../../server/store/etcd/calls.ts";
 import { GrpcCalls } from "../../../server/store/etcd/grpc_calls.ts";
 import { EtcdCluster, NO_ETCD } from "../../support/etcd_cluster.ts";
@@ -40,13 +41,14 @@ Deno.test({
 
 Deno.test({
   name:
-    "GrpcCalls asks so many things at a time that each is answered before its deadline, however many come at once",
+    "CallLimiter asks so many things at a time that each is answered before its deadline, however many come at once",
   ignore: NO_ETCD !== undefined,
 }, async () => {
   await using cluster = await EtcdCluster.start({ members: 1 });
   using calls = disposable(new GrpcCalls({ endpoints: [cluster.urls], callMs: 2_000 }));
+  const limiter = new CallLimiter(() => Promise.resolve());
   const puts = Array.from({ length: MANY }, (_, index) => {
-    return calls.transact({ when: [], then: [put(`a/${index}`, "v")], otherwise: [] });
+    return limiter.run(() => calls.transact({ when: [], then: [put(`a/${index}`, "v")], otherwise: [] }));
   });
   const outcomes = await Promise.allSettled(puts);
   equal(outcomes.filter(({ status }) => status === "rejected").length, 0);

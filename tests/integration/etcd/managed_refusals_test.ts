@@ -86,14 +86,15 @@ Deno.test({
   async fn() {
     using place = temporaryDirectory();
     await using cluster = new ManagedHosts(place.path, 3);
-    const [first, second] = cluster.hosts.map(({ self }) => self);
+    const [first, second, third] = cluster.hosts.map(({ self }) => self);
     const waiting = ["--bootstrap", "--etcd-self", first!, "--etcd-data", `${place.path}/one`];
+    // It does not know the second one: if it asked that in the moment of its life, it would refuse, too.
     await using one = startCommand("", [
       "serve",
       ...PORTLESS,
       ...waiting,
       "--etcd-managed",
-      `${first},${second}`,
+      `${first},${third}`,
     ]);
     await cluster.hosts[0]!.waitsForFounders();
     const flags = ["--bootstrap", "--etcd-self", second!, "--etcd-data", `${place.path}/two`];
