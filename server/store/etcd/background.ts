@@ -99,6 +99,8 @@ export class Quota {
 export interface CallPriority {
   /** It begins a request. Calls that continue earlier ones are preferred. */
   readonly isNew?: boolean;
+  /** It sends nothing once its session has ended: see {@link CallLimiter.dismiss}. */
+  readonly endsWithSession?: boolean;
   /**
    * The session for which it is made, and its account. Accounts take turns, and so do the sessions of each.
    */
@@ -148,6 +150,14 @@ export class CallLimiter {
     }
   }
 
+  /** Lets the calls that end with a session go on at once: they count for no share, and would pile up. */
+  dismiss(caller: CallPriority): void {
+    for (const go of [...this.#waiting.takeEnding(caller), ...this.#waitingNew.takeEnding(caller)]) {
+      this.#running++;
+      go();
+    }
+  }
+
   get #hasRoom(): boolean {
     return this.#running < CALLS_MAX && !this.#quota.renewed;
   }
@@ -170,25 +180,37 @@ export class CallLimiter {
   }
 }
 
-/** Waiting calls: those of each session, by account. */
+/** Waiting calls: those of each session, by account, with whether they end with it. */
 class CallQueue {
-  readonly #accounts = new Map<unknown, Map<unknown, Set<() => void>>>();
+  readonly #accounts = new Map<unknown, Map<unknown, Map<() => void, boolean>>>();
 
   get isEmpty(): boolean {
     return this.#accounts.size === 0;
   }
 
   /** Adds a call. All that are made for no session have one turn together. */
-  add(go: () => void, { session, account = session }: CallPriority): void {
+  add(go: () => void, { session, account = session, endsWithSession = false }: CallPriority): void {
     this.#accounts.getOrInsertComputed(account, () => new Map())
-      .getOrInsertComputed(session, () => new Set()).add(go);
+      .getOrInsertComputed(session, () => new Map()).set(go, endsWithSession);
+  }
+
+  /** Removes the calls of a session that end with it. */
+  takeEnding({ session, account = session }: CallPriority): (() => void)[] {
+    const sessions = this.#accounts.get(account);
+    const calls = sessions?.get(session);
+    if (!sessions || !calls) return [];
+    const ending = [...calls.keys().filter((go) => calls.get(go))];
+    for (const go of ending) calls.delete(go);
+    if (calls.size === 0) sessions.delete(session);
+    if (sessions.size === 0) this.#accounts.delete(account);
+    return ending;
   }
 
   /** Removes the next call; undefined: there is none. */
   take(): (() => void) | undefined {
     return takeTurn(this.#accounts, (sessions) =>
       takeTurn(sessions, (calls) => {
-        const [next] = calls;
+        const [next] = calls.keys();
         calls.delete(next as () => void);
         return next;
       }));

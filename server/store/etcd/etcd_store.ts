@@ -301,7 +301,7 @@ export class EtcdStore implements Store {
     if (waitMs === 0) this.#count(session, request);
     // Requests that will wait are sent in the order of their arrival, even if they do not conflict.
     const willWait = waitMs > 0 && this.#freeNames(request).length < request.enough;
-    const sending = { names: request.names, mode: willWait ? "EX" : mode } as const;
+    const sending = { names: request.names, mode: willWait ? "EX" : mode, paths: wanted.paths } as const;
     const turn = this.#order.enter(sending);
     this.#sessions.begin(session);
     void this.#queue(request, async () => {
@@ -1156,7 +1156,9 @@ export class EtcdStore implements Store {
     work: () => Promise<void>,
     { isOrdered = false } = {},
   ): Promise<void> {
-    const sending = isOrdered ? { names: request.names, mode: "EX" } as const : undefined;
+    const sending = isOrdered
+      ? { names: request.names, mode: "EX", paths: request.paths } as const
+      : undefined;
     if (sending) this.#order.join(sending);
     const whole = request.pending.then(work).finally(() => sending && this.#order.leave(sending));
     return request.pending = this.#follow(request.session, whole);

@@ -23,7 +23,7 @@ import type { Timed } from "../../base/deadlines.ts";
 import { type LockTableLimits, refuseWaits, termsOf, wallTime } from "../../lock/answers.ts";
 import type { Acquire, Command, Effect, Granted, Refused } from "../../lock/commands.ts";
 import { compatible, covers } from "../../lock/mode.ts";
-import { sortNames } from "../../lock/paths.ts";
+import { modeAt, sortNames } from "../../lock/paths.ts";
 import { WARNING_SHARE } from "../../lock/request.ts";
 import { named } from "../../lock/slots.ts";
 import type { EtcdFault } from "./calls.ts";
@@ -287,6 +287,8 @@ export interface Sending {
   readonly names: readonly string[];
   /** No transaction with a conflicting mode overtakes it. */
   readonly mode: Mode;
+  /** Those of a path lock: at the directories above them it has an intention, which others share. */
+  readonly paths?: readonly string[] | undefined;
 }
 
 /** The transactions for one name in one mode, in their order. */
@@ -309,13 +311,14 @@ export class SendOrder {
   /** Queues an acquire, and resolves when it may be sent; undefined: at once. */
   enter(sending: Sending): Promise<void> | undefined {
     this.join(sending);
-    const { names, mode } = sending;
-    const queues = names.map((name) => this.#queues.get(name)!)
-      .filter((queue) => !isFirst(queue, mode, this.#count));
-    let left = queues.length;
+    const lines = sending.names.flatMap((name) => {
+      const [queue, mode] = [this.#queues.get(name)!, modeAt(sending, name)];
+      return isFirst(queue, mode, this.#count) ? [] : [queue.get(mode)!];
+    });
+    let left = lines.length;
     if (left === 0) return undefined;
     return new Promise((resolve) => {
-      for (const queue of queues) queue.get(mode)!.waiting.set(this.#count, () => --left === 0 && resolve());
+      for (const { waiting } of lines) waiting.set(this.#count, () => --left === 0 && resolve());
     });
   }
 
@@ -324,7 +327,7 @@ export class SendOrder {
     this.#count++;
     for (const name of sending.names) {
       this.#queues.getOrInsertComputed(name, () => new Map())
-        .getOrInsertComputed(sending.mode, () => ({ all: new Map(), waiting: new Map() }))
+        .getOrInsertComputed(modeAt(sending, name), () => ({ all: new Map(), waiting: new Map() }))
         .all.set(sending, this.#count);
     }
   }
@@ -332,10 +335,10 @@ export class SendOrder {
   /** Removes an answered transaction, and sends those that waited for it. */
   leave(sending: Sending): void {
     for (const name of sending.names) {
-      const queue = this.#queues.get(name);
-      const own = queue?.get(sending.mode)?.all;
+      const [queue, ownMode] = [this.#queues.get(name), modeAt(sending, name)];
+      const own = queue?.get(ownMode)?.all;
       if (!queue || !own?.delete(sending)) continue;
-      if (own.size === 0) queue.delete(sending.mode);
+      if (own.size === 0) queue.delete(ownMode);
       if (queue.size === 0) this.#queues.delete(name);
       for (const [mode, { waiting }] of queue) {
         for (const [number, go] of waiting) {

@@ -65,6 +65,7 @@ export class EtcdSession {
   opened: Promise<void> | undefined;
   /** Resolves {@link opened} of a session that was taken over. */
   proven: (() => void) | undefined;
+  /** 0: it has none. */
   lease = 0;
   /** Whether other daemons may resume it: not after its end, while some of its locks are kept. */
   isResumable = true;
@@ -251,8 +252,10 @@ export class EtcdSessions {
       try {
         const sentMs = clock.now();
         const ttlS = Math.ceil((leaseMs + graceMs) / 1_000);
-        const grant = () => calls.grantLease(session.lease, ttlS);
-        const was = await this.#limiter.run(grant, { ...session.caller, isNew: true });
+        const grant = async () => session.stage === "opening" && await calls.grantLease(session.lease, ttlS);
+        const was = await this.#limiter.run(grant, { ...session.caller, isNew: true, endsWithSession: true });
+        if (!was && attempt === 0) session.lease = 0;
+        if (!was) return;
         this.answeredMs = clock.now();
         const outcome = await this.transact({
           when: [unchanged(key, 0)],
@@ -303,6 +306,7 @@ export class EtcdSessions {
     const revoke = () => this.#limiter.run(() => calls.revokeLease(session.lease), session.caller);
     // If a lease is being created, it will exist in a moment.
     await session.opened;
+    if (session.lease === 0) return undefined;
     const endsMs = clock.now() + session.terms.leaseMs + session.terms.graceMs;
     for (let attempt = 0; clock.now() < endsMs && !this.#work.isClosed; attempt++) {
       try {
@@ -352,6 +356,7 @@ export class EtcdSessions {
     this.all.delete(session.id);
     this.#byLease.delete(session.lease);
     this.#leases.remove(session.lease);
+    this.#limiter.dismiss(session.caller);
   }
 
   /**
@@ -383,7 +388,8 @@ export class EtcdSessions {
           mustFence = false;
           continue;
         }
-        const outcome = await this.#limiter.run(send, { ...session.caller, isNew: isNew && !isRepeated });
+        const priority = { ...session.caller, isNew: isNew && !isRepeated, endsWithSession: true };
+        const outcome = await this.#limiter.run(send, priority);
         if (!outcome || outcome.succeeded || this.#isCurrent(session, sentEpoch, outcome)) return outcome;
       } catch (error) {
         if (!(error instanceof EtcdFault)) throw error;

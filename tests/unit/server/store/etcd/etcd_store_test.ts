@@ -10,6 +10,7 @@ import type { EtcdStore } from "../../../../../server/store/etcd/etcd_store.ts";
 import type { SessionId } from "../../../../../server/store/store.ts";
 import type { Acquire } from "../../../../../server/lock/commands.ts";
 import { Heap } from "../../../../../server/base/deadlines.ts";
+import { namesOfPaths } from "../../../../../server/lock/paths.ts";
 import { WaitQueue } from "../../../../../server/lock/queue.ts";
 import { Resource } from "../../../../../server/lock/resource.ts";
 import { slotNames } from "../../../../../server/lock/slots.ts";
@@ -662,6 +663,52 @@ async function callsUntil(stage: FakeEtcdStage, session: string): Promise<number
   stage.effects = [];
   while (!stage.effects.some((effect) => effect.session === session)) await turnsPass(1);
   return stage.etcd.transactions - before;
+}
+
+Deno.test("[P-86] EtcdStore keeps nothing of sessions that end before their calls have a turn", async () => {
+  await using stage = new FakeEtcdStage({ daemons: 1 });
+  await playOnStores(stage, "a 1 EX -> +a1");
+  const [store, look] = [stage.stores[0]!, holdSocketsUp(stage)];
+  const ask = (session: SessionId, request: number) =>
+    store.acquire({ session, request, names: [`${session}/${request}`], mode: "EX", waitMs: 0 }, 0);
+  for (let request = 2; request < 100; request++) ask("a" as SessionId, request);
+  const sessions = Array.from({ length: 100 }, (_, index) => `e${index}` as SessionId);
+  await breathe();
+  for (const session of sessions) {
+    store.openSession(session, undefined, 0);
+    ask(session, 1);
+  }
+  let ended = 0;
+  for (const session of sessions) void store.endSession(session)?.then(() => ended++);
+  await breathe();
+  equal(ended, 100);
+  look();
+  await stage.settle();
+  deepEqual([store.lockCount, stage.etcd.leases.size], [99, 1]);
+});
+
+for (const what of ["acquires", "releases", "cancels"]) {
+  Deno.test(`[P-86] EtcdStore locks a path before hundreds of ${what} of paths beside it`, async () => {
+    await using stage = new FakeEtcdStage({ daemons: 1 });
+    const store = stage.stores[0]!;
+    const [eve, ann] = ["eve", "ann"] as [SessionId, SessionId];
+    const ask = (session: SessionId, request: number, path: string) => {
+      const paths = [path];
+      store.acquire({ session, request, names: namesOfPaths(paths), paths, mode: "EX", waitMs: Infinity }, 0);
+    };
+    for (const session of [eve, ann]) store.openSession(session, undefined, 0);
+    const ids = Array.from({ length: 200 }, (_, index) => index + 1);
+    for (const id of ids) ask(eve, id, `app/eve/${what === "cancels" ? 0 : id}`);
+    if (what !== "acquires") await stage.settle();
+    if (what === "releases") {
+      for (const lock of ids) store.release({ session: eve, request: 200 + lock, lock });
+    }
+    if (what === "cancels") { for (const id of ids) store.cancel(eve, 200 + id, id); }
+    ask(ann, 1, "app/ann");
+    const calls = await callsUntil(stage, ann);
+    ok(calls < 150, `${calls} came first`);
+    await stage.settle();
+  });
 }
 
 Deno.test("[P-86] EtcdStore renews a lock before hundreds of overdue waits are deleted", async () => {
