@@ -124,3 +124,29 @@ Deno.test({
 function disposable(calls: GrpcCalls): GrpcCalls & Disposable {
   return Object.assign(calls, { [Symbol.dispose]: () => calls.close() });
 }
+
+Deno.test({
+  name: "GrpcCalls keeps nothing of what a watch has told",
+  ignore: NO_ETCD !== undefined,
+}, async () => {
+  await using cluster = await EtcdCluster.start({ members: 1 });
+  // In a process of its own, which can collect its garbage. 30 MB go through the watch.
+  const program = `
+    import { GrpcCalls } from "${import.meta.resolve("../../../server/store/etcd/grpc_calls.ts")}";
+    const calls = new GrpcCalls({ endpoints: ["${cluster.urls}"], callMs: 20_000 });
+    let heard;
+    const next = () => new Promise((resolve) => heard = resolve);
+    calls.watch({ key: "a", end: "b" }, { begun: () => heard(), changed: () => heard(), ended: reportError });
+    await next();
+    const used = () => (gc(), gc(), Deno.memoryUsage().heapUsed + Deno.memoryUsage().external);
+    const before = used();
+    const put = { when: [], then: [{ do: "put", key: "a", value: "v".repeat(300_000) }], otherwise: [] };
+    for (let count = 0; count < 100; count++) await Promise.all([next(), calls.transact(put)]);
+    console.log(String(used() - before));
+    Deno.exit();`;
+  const args = ["eval", "--quiet", "--v8-flags=--expose-gc", program];
+  const cwd = new URL("../../..", import.meta.url);
+  const { stdout, stderr } = await new Deno.Command(Deno.execPath(), { args, cwd, stdin: "null" }).output();
+  const bytes = new TextDecoder().decode(stdout);
+  ok(parseInt(bytes) < 15_000_000, `kept: ${bytes}${new TextDecoder().decode(stderr)}`);
+});
