@@ -70,9 +70,10 @@ export async function lead(
   const unlisten = onAbort(signal, () => ending.abort(signal!.reason));
   if (signal?.aborted) ending.abort(signal.reason);
   let failure: ConnectionError | null = null;
-  // Nothing else is kept until the client is closed.
-  const campaigns = { end: (error: ConnectionError | null) => (failure = error, ending.abort(error)) };
-  void client.closed.then((error) => campaigns.end(error));
+  const closed = closedSignal(client);
+  const end = () => ending.abort(failure = closed.reason);
+  const unlistenClosed = onAbort(closed, end);
+  if (closed.aborted) end();
   try {
     for (;;) {
       const lock = await campaign(client, name, { ...options, reason, signal: ending.signal });
@@ -83,9 +84,21 @@ export async function lead(
     }
   } finally {
     unlisten();
-    campaigns.end = () => {};
+    unlistenClosed();
   }
   if (failure !== null) throw failure;
+}
+
+const CLOSED = new WeakMap<Client, AbortSignal>();
+
+/** Returns a signal that aborts with the result of `client.closed`. A promise would keep all listeners. */
+function closedSignal(client: Client): AbortSignal {
+  if (!CLOSED.has(client)) {
+    const controller = new AbortController();
+    CLOSED.set(client, controller.signal);
+    void client.closed.then((error) => controller.abort(error));
+  }
+  return CLOSED.get(client)!;
 }
 
 /** Waits for the lock, also while no server can grant it. Resolves to undefined when `signal` aborts. */

@@ -5,6 +5,7 @@ import { type Command, runCommand, startCommand } from "../support/command.ts";
 import { startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../support/etcd_cluster.ts";
 import { eventually, within } from "../support/eventually.ts";
+import { countCalls } from "../support/stage_steps.ts";
 
 const EXAMPLE = new URL("../../examples/scheduler.ts", import.meta.url).pathname;
 
@@ -239,4 +240,19 @@ Deno.test("lead ends soon after an abort while the daemon is away, which release
   await within("the end", campaign);
   daemon.kill("SIGCONT");
   await eventually("the release", async () => (await client.who("scheduler")).heldCount === 0);
+});
+
+Deno.test("campaigns that have ended leave nothing at their client, and one at a closed client ends", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path);
+  await using client = await connect(daemon.url);
+  // What waits for this promise is kept as long as the client.
+  const waiting = await countCalls(client.closed, "then", async () => {
+    for (let count = 0; count < 10; count++) {
+      await client.lead("a", { signal: AbortSignal.abort() }, () => {});
+    }
+  });
+  ok(waiting <= 1, `${waiting} wait for the end of the client`);
+  await client.close();
+  await within("it ends", client.lead("a", {}, () => {}));
 });

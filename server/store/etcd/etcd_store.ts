@@ -375,6 +375,7 @@ export class EtcdStore implements Store {
           limit = this.#refuseWait(session, { names, count: names.length, request: id });
         }
         if (limit) isTry = true;
+        request.wasSent = true;
         const waiting = requestValue(wanted, {
           ...this.#momentAt(request.arrivedMs),
           waitMs: waitMs === Infinity ? undefined : waitMs,
@@ -532,7 +533,7 @@ export class EtcdStore implements Store {
         this.#deleteKeys(request);
       }
       if (request.session.stage !== "over") this.#refuse(request, refusal);
-    }, { isOrdered: true });
+    }, { isOrdered: request.wasSent || request.state !== "asking" });
   }
 
   /** Deletes the wait of a request, if it has one. If that was granted, resolves to the revision of that. */

@@ -60,6 +60,8 @@ export class LocalRequest implements Timed {
   #conversion: LocalConversion | undefined = undefined;
   /** The value that its holder has set, while it may set another one. */
   openValue: string | undefined = undefined;
+  /** Whether this daemon has sent it. If not, and it is withdrawn, it is in the way of no other. */
+  wasSent = false;
   /** Whether the client was told the result of the acquire. */
   isAnswered = false;
   /** Whether its session has released it, though its names stay taken. */

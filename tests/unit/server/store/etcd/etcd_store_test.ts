@@ -711,6 +711,20 @@ for (const what of ["acquires", "releases", "cancels"]) {
   });
 }
 
+Deno.test("[P-86] EtcdStore holds nobody up for a cancelled try that waits behind hundreds of its session", async () => {
+  await using stage = new FakeEtcdStage({ daemons: 1 });
+  const wishes = Array.from(
+    { length: 500 },
+    (_, index) => ({ names: [`x${index}`], mode: "PR", waitMs: 0 } as const),
+  );
+  const { store, session } = askMany(stage, wishes);
+  store.cancel(session, 501, 500);
+  stage.home("b").acquire({ session: "b" as SessionId, request: 1, ...wishes[499]! }, 0);
+  const calls = await callsUntil(stage, "b");
+  ok(calls < 250, `${calls} came first`);
+  await stage.settle();
+});
+
 Deno.test("[P-86] EtcdStore renews a lock before hundreds of overdue waits are deleted", async () => {
   await using stage = new FakeEtcdStage({ daemons: 2 });
   const [one, two] = stage.stores as [EtcdStore, EtcdStore];
