@@ -276,6 +276,8 @@ export class MemberDirectory implements Disposable {
   }
 
   [Symbol.dispose](): void {
+    // A child process that is just starting has a copy of the descriptor, which would keep the lock.
+    this.#file.unlockSync();
     this.#file.close();
   }
 
