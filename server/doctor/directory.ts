@@ -455,6 +455,7 @@ function journalsIn(directory: string): string[] {
 
 /**
  * Whether the owner of the directory can open the file, or its group if the directory is shared with that.
+ * Without `asOwner`: whether any member of the group can.
  */
 function isOpenTo(directory: Deno.FileInfo, path: string, { asOwner = true } = {}): boolean {
   try {
