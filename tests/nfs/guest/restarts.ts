@@ -13,15 +13,15 @@ Deno.test("[I-1] [I-6] a short restart of the server costs no lock, and lets nob
   const [ofA, ofB] = [await beliefs.acquire(a, "a"), await beliefs.acquire(b, "b")];
   const crossed = [beliefs.acquire(b, "a"), beliefs.acquire(a, "b")];
   await pause(500);
+  const stopMs = performance.now();
   await run("nfs-server", "stop");
   await pause(1_000);
   await run("nfs-server", "start");
-  const startMs = performance.now();
   await soon("b is served again", () => b.acquire("new", { wait: 500 }).then(() => true, () => false));
-  console.log(`restart with both there: served again after ${(performance.now() - startMs).toFixed(0)} ms`);
+  console.log(`restart with both there: not served for ${(performance.now() - stopMs).toFixed(0)} ms`);
   await pause(LEASE_MS);
   for (const { lock } of [ofA, ofB]) {
-    ok(!lock.signal.aborted, `${lock.name} is kept`);
+    lock.signal.throwIfAborted();
     equal(await lock.verify(), true);
   }
   for (const { lock, hold } of [ofA, ofB]) await beliefs.end(lock, hold);
@@ -52,7 +52,8 @@ Deno.test("[I-1] [P-50] a server that is restarted while a host is cut off gives
   await cut.heal();
   await soon("a is served again", () => a.tryAcquire("new").then((got) => got !== null, () => false));
   equal(await a.tryAcquire("x"), null);
-  ok(!kept.lock.signal.aborted, "the host that was there keeps its own");
+  // The host that was there keeps its own.
+  kept.lock.signal.throwIfAborted();
   await beliefs.end(lock, hold);
   await beliefs.end(kept.lock, kept.hold);
   const again = await beliefs.acquire(a, "x");
