@@ -303,10 +303,13 @@ export class EtcdStore implements Store {
     const willWait = waitMs > 0 && this.#freeNames(request).length < request.enough;
     const sending = { names: request.names, mode: willWait ? "EX" : mode, paths: wanted.paths } as const;
     const turn = this.#order.enter(sending);
+    // Its wait must not close a circle that its client has opened before.
+    const releases = waitMs > 0 && wanted.owner !== undefined ? session.releases : undefined;
     this.#sessions.begin(session);
     void this.#queue(request, async () => {
       try {
         await turn;
+        await releases;
         // A try takes no place in a queue, so later requests need not wait for its answer.
         if (waitMs === 0) this.#order.leave(sending);
         if (request.enough < request.places.length) await this.#askForAny(request);
@@ -510,11 +513,11 @@ export class EtcdStore implements Store {
    * Withdraws a request that waits or is being sent, and refuses it. If it has got its locks meanwhile, they
    * are released, or granted if `grants`.
    */
-  #withdraw(request: LocalRequest, refusal: Effect, { grants }: { readonly grants: boolean }): Promise<void> {
+  #withdraw(request: LocalRequest, refusal: Effect, { grants }: { readonly grants: boolean }): void {
     request.isLeaving = true;
     request.refusal = refusal;
     this.#setDue(request, this.#now + TRY_ANSWER_MS);
-    return this.#queue(request, async () => {
+    void this.#queue(request, async () => {
       if (request.state === "asking") return this.#refuse(request, refusal);
       if (request.state !== "waiting") return;
       try {
@@ -533,7 +536,7 @@ export class EtcdStore implements Store {
         this.#deleteKeys(request);
       }
       if (request.session.stage !== "over") this.#refuse(request, refusal);
-    }, { isOrdered: request.wasSent || request.state !== "asking" });
+    }, { isOrdered: request.mayHaveKeys });
   }
 
   /** Deletes the wait of a request, if it has one. If that was granted, resolves to the revision of that. */
@@ -658,16 +661,6 @@ export class EtcdStore implements Store {
     return count;
   }
 
-  /** Releases a lock after all earlier commands for it; resolves to whether it was still held. */
-  async #freeIfHeld(lock: LocalRequest): Promise<boolean> {
-    let isHeld = false;
-    await this.#queue(lock, async () => {
-      isHeld = lock.state === "held";
-      if (isHeld && !lock.isKept) await this.#free(lock);
-    }, { isOrdered: true });
-    return isHeld;
-  }
-
   async #free(lock: LocalRequest): Promise<void> {
     lock.isLeaving = true;
     if (lock.conversion) lock.conversion.isLeaving = true;
@@ -748,13 +741,17 @@ export class EtcdStore implements Store {
     // An acquire that comes after its own cancel must not be granted either.
     if (!request) session.highestId = Math.max(session.highestId, target);
     if (!request) return "ended";
-    if (request.state !== "held") {
-      const refusal = refused(asked, "CANCELLED", "Stopped waiting: cancelled");
-      await this.#withdraw(request, refusal, { grants: false });
-      // Otherwise its wait had ended as well, and it was found granted before this task began.
-      if ((request.state as LocalRequest["state"]) !== "held") return "waiting";
+    let was: "waiting" | "held" | "ended" = request.state === "held" ? "ended" : "waiting";
+    if (was === "waiting") {
+      this.#withdraw(request, refused(asked, "CANCELLED", "Stopped waiting: cancelled"), { grants: false });
     }
-    return await this.#freeIfHeld(request) ? "held" : "ended";
+    // Also for one that waits: if its time has ended as well, it may be found granted first.
+    await this.#queue(request, async () => {
+      if (request.state !== "held") return;
+      was = "held";
+      if (!request.isKept) await this.#free(request);
+    }, { isOrdered: request.mayHaveKeys });
+    return was;
   }
 
   /** Breaks the locks of a name that have a token, in sessions of any daemon. */
@@ -869,7 +866,7 @@ export class EtcdStore implements Store {
       this.#setDue(begun, reply.dueMs);
       await this.#convert(begun);
       if (reply.isGiven) await this.#takeConversionBack(begun);
-    }, { isOrdered: true, waitMs, isConvert: true });
+    }, { isOrdered: true, isStronger: known && !covers(known.mode, mode), waitMs, isConvert: true });
   }
 
   async #convert(conversion: LocalConversion): Promise<void> {
@@ -1122,15 +1119,14 @@ export class EtcdStore implements Store {
   }
 
   /**
-   * Runs a command for a lock, after all earlier ones for it. `isOrdered`: later acquires of its names are
-   * sent after that. `waitMs`: how long it may wait. `isVital`: it is carried out even if it was refused
-   * before its turn.
+   * Runs a command for a lock, in the order of {@link EtcdStore.#queue}. `waitMs`: how long it may wait.
+   * `isVital`: it is carried out even if it was refused before its turn.
    */
   #withLock(
     command: LockCommand,
     verb: string,
     work: (lock: LocalRequest, reply: Reply) => Promise<void> | void,
-    { isOrdered = false, waitMs = Infinity, isVital = false, isConvert = false } = {},
+    { isOrdered = false, isStronger = false, waitMs = Infinity, isVital = false, isConvert = false } = {},
   ): void {
     const lock = this.#find(command.session, command.lock);
     const what = `${verb} ${lock ? withoutSlot(lock.place.name) : command.lock}`;
@@ -1148,21 +1144,31 @@ export class EtcdStore implements Store {
         if (lock.conversion?.reply === reply) await this.#takeConversionBack(lock.conversion, refusal);
         else this.#give(reply, refusal);
       }
-    }, { isOrdered });
+    }, { isOrdered, isStronger });
   }
 
-  /** Runs a task after all earlier ones for a request. */
+  /**
+   * Runs a task after all earlier ones for a request. `isOrdered`: it changes what is held or waits, so later
+   * acquires of its names are sent after it. Such a task is one of its session's releases, unless it makes a
+   * lock stronger: then it follows those.
+   */
   #queue(
     request: LocalRequest,
     work: () => Promise<void>,
-    { isOrdered = false } = {},
+    { isOrdered = false, isStronger = false } = {},
   ): Promise<void> {
+    const { session, pending } = request;
     const sending = isOrdered
       ? { names: request.names, mode: "EX", paths: request.paths } as const
       : undefined;
     if (sending) this.#order.join(sending);
-    const whole = request.pending.then(work).finally(() => sending && this.#order.leave(sending));
-    return request.pending = this.#follow(request.session, whole);
+    const earlier: Promise<unknown> = isStronger ? Promise.all([pending, session.releases]) : pending;
+    const done = this.#follow(
+      session,
+      earlier.then(work).finally(() => sending && this.#order.leave(sending)),
+    );
+    if (isOrdered && !isStronger) session.releases = session.releases.then(() => done);
+    return request.pending = done;
   }
 
   /** Records a running task of a session: its reads wait for that. */
@@ -1866,7 +1872,7 @@ export class EtcdStore implements Store {
     const { state, conversion } = request;
     if (waiter instanceof Conversion) {
       if (conversion?.request === waiter.id) void this.#withdrawConversion(conversion, refusal);
-    } else if (state !== "held") void this.#withdraw(request, refusal, { grants: true });
+    } else if (state !== "held") this.#withdraw(request, refusal, { grants: true });
   }
 
   /** Tells holders at this daemon that asked for it that others wait for their locks. */
@@ -2049,7 +2055,7 @@ export class EtcdStore implements Store {
       const refusal = request.waitCreated === 0
         ? unavailable(wanted, `lock ${describeWish(request)}`)
         : this.#blocked(request, "TIMEOUT");
-      return void this.#withdraw(request, refusal, { grants: true });
+      return this.#withdraw(request, refusal, { grants: true });
     }
     if (!isLeaving && this.#awaitsTurn(request, wanted.waitMs, now)) return;
     // If no other party blocks it, the reason is that etcd does not answer, or refuses its new session. A
@@ -2063,7 +2069,7 @@ export class EtcdStore implements Store {
       : unavailable(wanted, `lock ${describeWish(request)}`, this.#sessions.noSpace);
     this.#answer(request, refusal);
     if (isLeaving) return;
-    void this.#withdraw(request, refusal, { grants: false });
+    this.#withdraw(request, refusal, { grants: false });
     if (!this.available) this.#sessions.giveUp(request.session, now);
   }
 
@@ -2119,7 +2125,7 @@ export class EtcdStore implements Store {
           void this.#withdrawConversion(conversion, refused(conversion.reply, "DRAINING", message));
         }
         if (state === "held" || isLeaving) continue;
-        void this.#withdraw(request, refused(wanted, "DRAINING", message), { grants: false });
+        this.#withdraw(request, refused(wanted, "DRAINING", message), { grants: false });
       }
     }
   }

@@ -60,7 +60,7 @@ export class LocalRequest implements Timed {
   #conversion: LocalConversion | undefined = undefined;
   /** The value that its holder has set, while it may set another one. */
   openValue: string | undefined = undefined;
-  /** Whether this daemon has sent it. If not, and it is withdrawn, it is in the way of no other. */
+  /** Whether this daemon has sent it. */
   wasSent = false;
   /** Whether the client was told the result of the acquire. */
   isAnswered = false;
@@ -103,6 +103,11 @@ export class LocalRequest implements Timed {
 
   get id(): number {
     return this.wanted.request;
+  }
+
+  /** Whether etcd may know it. If not, and it is withdrawn, it is in the way of no other. */
+  get mayHaveKeys(): boolean {
+    return this.wasSent || this.state !== "asking";
   }
 
   /** The mode that the client was told of; etcd may still have a stronger one. */

@@ -657,6 +657,21 @@ for (const isFree of [true, false]) {
   });
 }
 
+Deno.test("[P-31] EtcdStore lets no acquire overtake the cancel of a wait that was granted as its time ended", async () => {
+  await using stage = new FakeEtcdStage({ daemons: 1 });
+  const [store, session] = [stage.home("a"), "a" as SessionId];
+  await playOnStores(stage, "b 1 EX -> +b1\na 1 EX wait 50 ->");
+  store.release({ session: "b" as SessionId, request: 2, lock: 1 }, 0);
+  await steps(50);
+  // The release is on its way. Those that follow are slow, so that the try could overtake them.
+  stage.etcd.turnsOf = ({ then }) => then.some((step) => step.do === "put") ? 0 : 10;
+  store.tick(stage.nowMs = 50);
+  store.cancel(session, 2, 1, 50);
+  store.acquire({ session, request: 3, names: ["x"], mode: "EX", waitMs: 0 }, 50);
+  await stage.settle();
+  deepEqual(said(stage), ["cancelled a2", "granted a1", "granted a3", "released b2"]);
+});
+
 /** Returns how many calls etcd had answered from now on when an effect for a session came. */
 async function callsUntil(stage: FakeEtcdStage, session: string): Promise<number> {
   const before = stage.etcd.transactions;
