@@ -315,6 +315,7 @@ const MESSAGE_BYTES_MAX = 4_096;
 const LONG_NUMBER = 0xf8;
 /** The id -64, which defines the first type of a program in newer releases of Go. Go 1.19 begins at 65. */
 const FIRST_DEFINITION = 0x7f;
+const ENCODER = new TextEncoder();
 
 /** Type ids: those of gob's basic types, and the first two that a stream defines. */
 const TYPE = { boolean: 1, unsigned: 3, text: 6, request: 65, answer: 66 } as const;
@@ -361,7 +362,7 @@ export class GobRequests {
   /** Takes the bytes that were read, and returns the requests that they complete, as JSON. */
   push(bytes: Uint8Array): readonly string[] {
     const requests: string[] = [];
-    let unread = new Uint8Array([...this.#unread, ...bytes]);
+    let unread = join(this.#unread, bytes);
     while (this.fault === undefined) {
       const reader = new GobReader(unread);
       const length = reader.number();
@@ -394,25 +395,27 @@ export class GobRequests {
   }
 }
 
-/** Encodes the answers of one stream as gob. Has the interface of a `TextEncoder`. */
+/** What comes before the first answer of a stream. */
+const DEFINITIONS = [
+  message(definition(TYPE.answer, "LockResponse", ANSWER_FIELDS)),
+  message(definition(TYPE.request, "LockRequest", REQUEST_FIELDS)),
+];
+
+/** Encodes the answers of one stream as gob. */
 export class GobAnswers {
   #hasDefined = false;
 
-  /** Encodes answers in JSON, one per line. */
-  encode(lines: string): Uint8Array<ArrayBuffer> {
-    const bytes = lines.split("\n").filter((line) => line !== "").flatMap((line) => {
-      const { Result, Reason, IsLocked, ...request } = JSON.parse(line) as LegacyRequest & LegacyOutcome;
-      const { VersionMajor, VersionMinor, Command, LockName } = request;
-      const asked = struct([VersionMajor, VersionMinor, Command, LockName]);
-      return message([...signedNumber(TYPE.answer), ...struct([asked, Result, Reason, Number(IsLocked)])]);
-    });
-    if (this.#hasDefined) return new Uint8Array(bytes);
+  /** Encodes an answer that is given as JSON. */
+  encode(frame: string): Uint8Array {
+    const { Result, Reason, IsLocked, ...request } = JSON.parse(frame) as LegacyRequest & LegacyOutcome;
+    const { VersionMajor, VersionMinor, Command, LockName } = request;
+    const asked = struct([VersionMajor, VersionMinor, Command, LockName]);
+    const answer = message(
+      join(signedNumber(TYPE.answer), struct([asked, Result, Reason, Number(IsLocked)])),
+    );
+    if (this.#hasDefined) return answer;
     this.#hasDefined = true;
-    return new Uint8Array([
-      ...message(definition(TYPE.answer, "LockResponse", ANSWER_FIELDS)),
-      ...message(definition(TYPE.request, "LockRequest", REQUEST_FIELDS)),
-      ...bytes,
-    ]);
+    return join(...DEFINITIONS, answer);
   }
 }
 
@@ -464,47 +467,57 @@ function readRequest(reader: GobReader): LegacyRequest | undefined {
   return request;
 }
 
-function definition(id: number, name: string, fields: readonly Field[]): number[] {
+function definition(id: number, name: string, fields: readonly Field[]): Uint8Array {
   const described = (name: string, type: number) => struct([name, signedNumber(type)]);
-  const list = [...number(fields.length), ...fields.flatMap(([field, type]) => described(field, type))];
+  const list = join(number(fields.length), ...fields.map(([field, type]) => described(field, type)));
   // Of the kinds of types that can be defined, the struct is the third.
-  return [...signedNumber(-id), ...struct([0, 0, struct([described(name, id), list])])];
+  return join(signedNumber(-id), struct([0, 0, struct([described(name, id), list])]));
 }
 
 /** Encodes a struct of numbers, texts, and encoded values. */
-function struct(fields: readonly (number | string | readonly number[])[]): number[] {
-  let bytes: number[] = [];
+function struct(fields: readonly (number | string | Uint8Array)[]): Uint8Array {
+  const parts: Uint8Array[] = [];
   let step = 1;
   for (const field of fields) {
     if (field === 0 || field === "") step++;
     else {
-      bytes = bytes.concat(step, typeof field === "number" ? number(field) : encoded(field));
+      parts.push(number(step), typeof field === "number" ? number(field) : encoded(field));
       step = 1;
     }
   }
-  return [...bytes, 0];
+  return join(...parts, number(0));
 }
 
-function encoded(field: string | readonly number[]): readonly number[] {
-  return typeof field === "string" ? message([...new TextEncoder().encode(field)]) : field;
+function encoded(field: string | Uint8Array): Uint8Array {
+  return typeof field === "string" ? message(ENCODER.encode(field)) : field;
 }
 
 /** Puts the length in front of a message. */
-function message(bytes: readonly number[]): number[] {
-  return [...number(bytes.length), ...bytes];
+function message(bytes: Uint8Array): Uint8Array {
+  return join(number(bytes.length), bytes);
 }
 
-function number(value: number): number[] {
-  if (value < 0x80) return [value];
+function number(value: number): Uint8Array {
+  if (value < 0x80) return Uint8Array.of(value);
   const bytes: number[] = [];
   for (let left = value; left > 0; left = Math.floor(left / 0x100)) bytes.unshift(left % 0x100);
-  return [0x100 - bytes.length, ...bytes];
+  return Uint8Array.of(0x100 - bytes.length, ...bytes);
 }
 
-function signedNumber(value: number): number[] {
+function signedNumber(value: number): Uint8Array {
   return number(value < 0 ? -2 * value - 1 : 2 * value);
 }
 
-function isSame(one: Uint8Array, other: readonly number[]): boolean {
+function join(...parts: Uint8Array[]): Uint8Array {
+  const bytes = new Uint8Array(parts.reduce((sum, { length }) => sum + length, 0));
+  let at = 0;
+  for (const part of parts) {
+    bytes.set(part, at);
+    at += part.length;
+  }
+  return bytes;
+}
+
+function isSame(one: Uint8Array, other: Uint8Array): boolean {
   return one.length === other.length && other.every((byte, index) => byte === one[index]);
 }

@@ -68,12 +68,12 @@ class TcpConnection extends Connection implements Wire {
   readonly #dialects: Dialects;
   readonly #httpPort: number | undefined;
   #frames: LineFrames | GobRequests;
-  #encoder: Pick<TextEncoder, "encode"> = ENCODER;
+  #gob: GobAnswers | undefined;
   #state: "open" | "closing" | "closed" = "open";
   /** The first byte that was read. */
   #first: number | undefined;
   #isDialectKnown = false;
-  /** Frames that were not written yet. */
+  /** Frames that were not written yet: lines, or gob in hexadecimal. */
   #written = "";
   /** Their number of characters at the end of the last turn. */
   #waiting = 0;
@@ -128,7 +128,12 @@ class TcpConnection extends Connection implements Wire {
     if (this.#state !== "open") return;
     if (!this.#isListed) this.#connections.hasToSend(this);
     this.#isListed = true;
-    this.#written += frame + "\n";
+    this.#add(frame);
+  }
+
+  /** Gob is encoded here, in the peer's share of the time: {@link #sendAll} runs outside of it. */
+  #add(frame: string): void {
+    this.#written += this.#gob ? this.#gob.encode(frame).toHex() : frame + "\n";
   }
 
   async answer(work: () => void): Promise<void> {
@@ -148,7 +153,7 @@ class TcpConnection extends Connection implements Wire {
     const { promise, resolve } = Promise.withResolvers<void>();
     const say = () => {
       this.#pause = undefined;
-      this.#written += frame + "\n";
+      this.#add(frame);
       this.#connections.turn(() => this.#connections.hasToSend(this));
       resolve();
     };
@@ -261,7 +266,7 @@ class TcpConnection extends Connection implements Wire {
       this.conversation = this.#dialects.legacy(this);
       this.#frames = new GobRequests();
       this.#frames.push(Uint8Array.from(early));
-      this.#encoder = new GobAnswers();
+      this.#gob = new GobAnswers();
     } else if (early.length === 0) {
       this.conversation = this.#dialects.text(this);
       this.#frames = new LineFrames(this.#connections.limits.frameBytesMax, "with empty lines");
@@ -298,7 +303,7 @@ class TcpConnection extends Connection implements Wire {
     try {
       while (this.#written !== "") {
         this.#connections.commit();
-        const bytes = this.#encoder.encode(this.#written);
+        const bytes = this.#gob ? Uint8Array.fromHex(this.#written) : ENCODER.encode(this.#written);
         this.#written = "";
         this.#waiting = 0;
         this.#writing = bytes.length;

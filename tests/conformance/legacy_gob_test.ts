@@ -37,7 +37,13 @@ function sessionAnswers(): Uint8Array<ArrayBuffer> {
     ...request as object,
     ...SESSION_OUTCOMES[index],
   }));
-  return new GobAnswers().encode(answers.map((answer) => JSON.stringify(answer)).join("\n"));
+  return encoded(...answers);
+}
+
+/** Encodes the answers of one stream. */
+function encoded(...answers: readonly unknown[]): Uint8Array<ArrayBuffer> {
+  const stream = new GobAnswers();
+  return Uint8Array.from(answers.flatMap((answer) => [...stream.encode(JSON.stringify(answer))]));
 }
 
 for (const vector of VECTORS.filter(({ kind }) => kind === "requests")) {
@@ -56,10 +62,7 @@ for (const vector of VECTORS.filter(({ kind }) => kind === "requests")) {
 
 for (const vector of VECTORS.filter(({ kind }) => kind === "answers")) {
   Deno.test(`[L-13] GobAnswers writes ${vector.name} as Go does`, () => {
-    const answers = new GobAnswers();
-    const lines = vector.messages.map((message) => `${JSON.stringify(message)}\n`);
-    deepEqual(lines.flatMap((line) => [...answers.encode(line)]), [...bytesOf(vector)]);
-    deepEqual(new GobAnswers().encode(lines.join("")), bytesOf(vector));
+    deepEqual(encoded(...vector.messages), bytesOf(vector));
   });
 }
 
@@ -91,7 +94,7 @@ Deno.test("[L-14] GobRequests refuses a number of more than 8 bytes, as a length
 Deno.test("[L-13] GobAnswers repeats a name of any length", () => {
   const answer = { ...SESSION.messages[0] as object, LockName: "a".repeat(500_000), ...SESSION_OUTCOMES[0] };
   equal(
-    new GobAnswers().encode(JSON.stringify(answer)).filter((byte) => byte === 0x61).length > 500_000,
+    encoded(answer).filter((byte) => byte === 0x61).length > 500_000,
     true,
   );
 });
@@ -126,7 +129,7 @@ Deno.test("[L-13] a TCP connection is taken for gob whichever release of Go has 
   using socket = await Deno.connect({ port: daemon.tcpPort });
   const vector = VECTORS.find(({ name }) => name === "an acquire as Go 1.26 writes it")!;
   await socket.write(bytesOf(vector));
-  const wanted = new GobAnswers().encode(JSON.stringify({ ...vector.messages[0]!, ...SESSION_OUTCOMES[0] }));
+  const wanted = encoded({ ...vector.messages[0]!, ...SESSION_OUTCOMES[0] });
   deepEqual(await within("an answer", readCount(socket, wanted.length)), wanted);
 });
 
@@ -142,7 +145,7 @@ Deno.test("[L-13] a WebSocket that is asked in gob answers in gob, and in JSON w
     const answer = { ...request as object, Result: 2, Reason, IsLocked: true };
     const frame = await peer.hear();
     equal(frame?.opcode, OPCODE.binary);
-    deepEqual(frame.payload, new GobAnswers().encode(JSON.stringify(answer)));
+    deepEqual(frame.payload, encoded(answer));
     await peer.say(JSON.stringify(request));
     const text = await peer.hear();
     deepEqual(JSON.parse(new TextDecoder().decode(text?.payload)), { ...answer, Reason: "no-op" });
@@ -156,7 +159,7 @@ Deno.test("[L-14] a stream of gob that is no request is answered as a bad one, a
   await socket.write(Uint8Array.of(3, 0xff, 0x82, 0));
   const Reason = "Cannot read the gob message: it is no LockRequest of distrilock 0.1";
   const answer = { VersionMajor: 0, VersionMinor: 1, Command: 0, LockName: "", Result: 3, Reason };
-  const wanted = new GobAnswers().encode(JSON.stringify({ ...answer, IsLocked: false }));
+  const wanted = encoded({ ...answer, IsLocked: false });
   deepEqual(await readCount(socket, wanted.length + 1), wanted);
 });
 
