@@ -13,6 +13,7 @@ import { createServer, type IncomingMessage, type Server, ServerResponse } from 
 import { createServer as createTlsServer } from "node:https";
 import type { Socket } from "node:net";
 import type { SecureContext } from "node:tls";
+import { WAIT_MS_MAX } from "../../client/protocol/limits.ts";
 import type { Log } from "../base/log.ts";
 import type { Converse, Dialects } from "../dialect/conversation.ts";
 import { accessOf, type Gate, isAccess } from "../session/access.ts";
@@ -86,8 +87,9 @@ export class HttpServer {
   readonly #options: HttpServerOptions;
   readonly #server: Server;
   #secureContext: SecureContext | undefined;
-  /** The open connections, by their remote address and port. */
-  readonly #connections = new Map<string, Connection>();
+  readonly #connections = new Set<Connection>();
+  /** The connection of a socket, or of the TLS stream on it. Two may have one remote address and port. */
+  readonly #bySocket = new WeakMap<Socket, Connection>();
 
   /** Throws for invalid credentials. It accepts connections from {@link listen} on. */
   constructor(options: HttpServerOptions) {
@@ -114,15 +116,16 @@ export class HttpServer {
       if (!credentials) connection.readFrom(socket);
     });
     this.#server.on("secureConnection", (socket: Socket) => {
-      const connection = this.#connections.get(keyOf(socket));
+      const connection = this.#bySocket.get(socket);
       // Else `node:http` would parse all that it has sent, in one piece.
       if (!connection) return void socket.destroy();
-      clearTimeout(connection.handshake);
+      connection.cutIn(Infinity);
       connection.readFrom(socket);
     });
     this.#server.on("request", (incoming, outgoing) => {
-      // Runtimes before Deno 2.8 report a connection only with its first request.
-      const connection = this.#connections.get(keyOf(incoming.socket)) ?? this.#take(incoming.socket);
+      // Runtimes before Deno 2.8 report a connection only with a request.
+      const connection = this.#bySocket.get(incoming.socket) ?? this.#take(incoming.socket);
+      if (connection.requests.length === 0) connection.cutIn(Infinity);
       connection.answered = this.#answer(connection, incoming, outgoing);
     });
     // An unknown `Expect` may be ignored (RFC 9110 section 10.1.1).
@@ -169,27 +172,26 @@ export class HttpServer {
 
   /** Resolves when every pending answer is sent, or cannot be. */
   async settled(): Promise<void> {
-    await Promise.all([...this.#connections.values()].map(({ answered }) => answered));
+    await Promise.all([...this.#connections].map(({ answered }) => answered));
   }
 
   /** Closes all connections, and resolves when that is done. */
   async stop(): Promise<void> {
     const { promise, resolve } = Promise.withResolvers<void>();
     this.#server.close(() => resolve());
-    for (const connection of this.#connections.values()) connection.socket.destroy();
+    for (const connection of this.#connections) connection.socket.destroy();
     await promise;
   }
 
   #take(socket: Socket): Connection {
     const { credentials, limits: { requestTimeoutMs }, connections } = this.#options;
     const connection = new Connection(socket, connections);
-    const key = keyOf(socket);
-    this.#connections.set(key, connection);
-    if (credentials) connection.handshake = setTimeout(() => connection.cut(), requestTimeoutMs);
+    this.#connections.add(connection);
+    this.#bySocket.set(socket, connection);
+    if (credentials) connection.cutIn(requestTimeoutMs);
     socket.on("close", () => {
-      clearTimeout(connection.handshake);
-      // A new connection may have the same port by now.
-      if (this.#connections.get(key) === connection) this.#connections.delete(key);
+      connection.cutIn(Infinity);
+      this.#connections.delete(connection);
       connections.leaveHttp(connection);
     });
     connections.enterHttp(connection);
@@ -205,10 +207,11 @@ export class HttpServer {
     const hasBody = "content-length" in incoming.headers || "transfer-encoding" in incoming.headers;
     const body = hasBody ? readBody(incoming, connections.limits.frameBytesMax) : undefined;
     const request = readRequest(incoming, connection.peer, body);
-    let unread: ReturnType<typeof setTimeout> | undefined;
     const closed = new Promise<void>((resolve) => {
       outgoing.on("close", () => {
-        clearTimeout(unread);
+        // The time to begin the next request, and to send it. `node:http` has no limit for one who sends
+        // empty lines, or more of a body.
+        connection.cutIn(connection.requests.length > 1 ? Infinity : 2 * requestTimeoutMs);
         connections.setIdle(connection);
         connections.setUnsent(connection, 0);
         if (request instanceof HttpRequest) request.end({ isSent: outgoing.writableFinished });
@@ -226,7 +229,7 @@ export class HttpServer {
         connections.setUnsent(connection, answer.body?.length ?? 0, caller?.account);
         // A peer that does not read its answer can be closed to make room, and is closed in the end.
         connections.setIdle(connection);
-        unread = setTimeout(() => connection.cut(), requestTimeoutMs);
+        connection.cutIn(requestTimeoutMs);
       }
     } catch (error) {
       log.error("http.failed", { error });
@@ -288,7 +291,7 @@ export class HttpServer {
   async #upgrade(incoming: IncomingMessage, socket: Socket, early: Uint8Array): Promise<void> {
     // An error before the upgrade or its refusal needs no handling.
     socket.on("error", () => {});
-    const connection = this.#connections.get(keyOf(socket));
+    const connection = this.#bySocket.get(socket);
     // It is not read until its upgrade: an earlier request that waits would not notice a disconnect.
     if (!connection || connection.requests.length > 0) return void socket.destroy();
     const first = Buffer.concat([early, connection.leave()]);
@@ -335,6 +338,7 @@ export class HttpServer {
       converse = (wire) => dialects.legacy(wire, access);
     }
     connections.leaveHttp(connection);
+    connection.cutIn(Infinity);
     acceptWebSocket({ socket, headers, early }, { connections, converse, takesGob, peer });
     return undefined;
   }
@@ -370,13 +374,11 @@ export class HttpServer {
   }
 
   #beginTls(socket: Socket): void {
-    const { remoteAddress = "", remotePort } = socket;
+    const { remoteAddress = "" } = socket;
     const { scheduler } = this.#options.connections;
     const stream = decrypt(socket, { secureContext: this.#secureContext!, scheduler, peer: remoteAddress });
-    Object.defineProperties(stream, {
-      remoteAddress: { value: remoteAddress },
-      remotePort: { value: remotePort },
-    });
+    Object.defineProperty(stream, "remoteAddress", { value: remoteAddress });
+    this.#bySocket.set(stream, this.#bySocket.get(socket)!);
     stream.on("error", () => stream.destroy());
     stream.once("secure", () => this.#server.emit("secureConnection", stream));
   }
@@ -413,8 +415,6 @@ class Connection implements HttpConnection, Client {
   workedMs = 0;
   /** Who sends a request is known only when it is parsed. */
   readonly conversation = { introduced: false };
-  /** Closes the connection unless the TLS handshake is done in time. */
-  handshake: ReturnType<typeof setTimeout> | undefined;
   /** Resolves when its last request is answered, or it has ended. */
   answered: Promise<void> = Promise.resolve();
   /** The request that is being answered, and the next one if its head was parsed with the end of that. */
@@ -428,6 +428,7 @@ class Connection implements HttpConnection, Client {
   /** Reads on after a pause. */
   #resume = () => {};
   #parse = (_bytes: Uint8Array) => {};
+  #deadline: ReturnType<typeof setTimeout> | undefined;
   readonly #connections: Connections;
 
   constructor(readonly socket: Socket, connections: Connections) {
@@ -503,15 +504,17 @@ class Connection implements HttpConnection, Client {
     if (!this.requests.at(-1)?.readableLength) this.#resume();
   }
 
+  /** Sets the time that the peer has for what it has to do next, in place of an earlier one. */
+  cutIn(ms: number): void {
+    clearTimeout(this.#deadline);
+    if (ms <= WAIT_MS_MAX && !this.socket.destroyed) this.#deadline = setTimeout(() => this.cut(), ms);
+  }
+
   cut(): void {
     this.socket.destroy();
     // At once, since new connections may need the room.
     this.#connections.leaveHttp(this);
   }
-}
-
-function keyOf({ remoteAddress, remotePort }: Socket): string {
-  return `${remoteAddress} ${remotePort}`;
 }
 
 /** Parses the head of a request; returns an answer for one with an invalid address, or invalid headers. */

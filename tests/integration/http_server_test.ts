@@ -1,5 +1,6 @@
 // Connections that ask nothing make room for those that do, and what keeps locks alive is always answered.
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
+import { once } from "node:events";
 import { Socket } from "node:net";
 import { Port } from "../../server/transport/port.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
@@ -7,9 +8,11 @@ import { type Place, startDaemon, startDaemonProcess, temporaryDirectory } from 
 import { openSockets, socketsBackTo } from "../support/descriptors.ts";
 import { eventually, within } from "../support/eventually.ts";
 import { readToEnd } from "../support/hostile_input.ts";
+import { NetSpaces, NO_SPACES, type Space } from "../support/net_spaces.ts";
 import { rawHttp, UPGRADE } from "../support/raw_http.ts";
 import { connectRaw, type Transport, TRANSPORTS } from "../support/raw_peer.ts";
 import { OPCODE, RawWebSocket, webSocketBytes } from "../support/raw_web_socket.ts";
+import { runTool } from "../support/tools.ts";
 
 /** An HTTP client with a lock, on connections that are new each time. */
 async function lockOverHttp({ httpPort }: Place, name: string) {
@@ -158,6 +161,53 @@ Deno.test("HttpServer cuts connections that begin a request and do not end it, a
   for (const socket of slow) socket.close();
   equal((await inUse.ask({ id: 2, op: "acquire", name: "a" })).ok, true);
   equal((await rawHttp(daemon.httpPort, ["GET /v1/status HTTP/1.1", "Host: localhost"])).status, 200);
+});
+
+Deno.test("HttpServer cuts connections that go on sending after an answer, but no request", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path, ["--request-timeout", "1s"]);
+  const cases = [["", "\r\n"], ["Transfer-Encoding: chunked\r\n", "1\r\na\r\n"]];
+  await Promise.all(cases.map(async ([header, more]) => {
+    using socket = await Deno.connect({ port: daemon.httpPort });
+    const send = (text = "") => socket.write(new TextEncoder().encode(text));
+    await send(`GET /livez HTTP/1.1\r\nHost: localhost\r\n${header}\r\n`);
+    // Whoever is cut off in the middle is what this is about.
+    const trickle = setInterval(() => void send(more).catch(() => {}), 50);
+    match(await within("a cut", readToEnd(socket)).finally(() => clearInterval(trickle)), /^HTTP\/1.1 200 /);
+  }));
+});
+
+Deno.test({
+  name:
+    "[H-20] connections from one address and port to two addresses of a daemon do not wait for each other",
+  ignore: NO_SPACES !== undefined,
+  async fn() {
+    using directory = temporaryDirectory();
+    using spaces = new NetSpaces(1);
+    const [{ host, through }] = spaces.all as [Space];
+    const second = host.replace(/2$/, "3");
+    await runTool("env", [...through, "ip", "address", "add", second, "dev", "net"]);
+    const flags = ["--http-address=0.0.0.0:80", "--insecure"];
+    await using _daemon = await startDaemonProcess(
+      directory.path,
+      flags,
+      {},
+      ["--allow-net=0.0.0.0"],
+      through,
+    );
+    const [one, other] = [new Socket(), new Socket()];
+    using _sockets = { [Symbol.dispose]: () => [one, other].forEach((socket) => socket.destroy()) };
+    const ask = async (socket: Socket, path: string) => {
+      socket.write(`GET ${path} HTTP/1.1\r\nHost: localhost\r\n\r\n`);
+      match(String(await within(path, once(socket, "data"))), /^HTTP\/1.1 200 /);
+    };
+    const from = { port: 80, localAddress: host.replace(/2$/, "1"), localPort: 1_000 };
+    await ask(one.connect({ ...from, host }), "/livez");
+    await ask(other.connect({ ...from, host: second }), "/livez");
+    // Its answer never ends.
+    await ask(one, "/v1/events");
+    await ask(other, "/livez");
+  },
 });
 
 Deno.test("HttpServer passes requests and answers on as they are, small and large", async () => {

@@ -18,7 +18,7 @@ function missingReason(): string | undefined {
     ip("netns", "delete", name);
     if (works) return undefined;
   }
-  console.error(`skipped: tests that cut members off from each other: ${reason}`);
+  console.error(`skipped: tests with networks of their own: ${reason}`);
   return reason;
 }
 
