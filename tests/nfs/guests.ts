@@ -57,7 +57,9 @@ async function play({ programs, settings = {} }: Guest, test: Deno.TestContext):
   const paths = programs.map((program) => new URL(`./guest/${program}`, import.meta.url).pathname);
   const { code, stdout, stderr } = await new Deno.Command(GUEST, {
     args: [Deno.execPath(), "test", "-A", "--no-check", ...paths],
-    env: { ...settings, NO_COLOR: "1", DENO_NO_UPDATE_CHECK: "1" },
+    // V8 shrinks the heaps of idle threads, first after 8 s. On the one slow processor of a guest that can
+    // silence a daemon for longer than its clients wait.
+    env: { ...settings, NO_COLOR: "1", DENO_NO_UPDATE_CHECK: "1", DENO_V8_FLAGS: "--no-memory-reducer" },
     stdin: "null",
     stdout: "piped",
     stderr: "piped",
