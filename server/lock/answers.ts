@@ -38,7 +38,7 @@ import type {
   SessionId,
   SetValue,
 } from "./commands.ts";
-import { CONFLICTS, MODE_BIT } from "./mode.ts";
+import { compatible, CONFLICTS, MODE_BIT } from "./mode.ts";
 import { isBelow, isRelated, meetingPoints, pathAt } from "./paths.ts";
 import { named, resourcesOf, slotOf, slotsOf, withoutSlot } from "./slots.ts";
 import {
@@ -114,8 +114,13 @@ export class Answers {
       const message = `${whatCannot(waiter)}: the store does not answer`;
       return this.refused(session, waiter.id, { code: "STORE_UNAVAILABLE", message });
     }
-    if (blockedBy.length === 0) {
-      blockedBy.push(...distinct(names.flatMap((name) => this.#world.outsideHolder(name) ?? [])));
+    if (!isHeld) {
+      const holders = placesOf(waiter).flatMap(({ resource, mode }) => {
+        const holder = this.#world.outsideHolder(resource.name);
+        return holder && (blockedBy.length === 0 || !compatible(holder.mode, mode)) ? [holder] : [];
+      });
+      blockedBy.unshift(...distinct(holders));
+      blockedBy.splice(BLOCKED_BY_MAX);
     }
     const undecided = waiter.state === "admitting" && blockedBy.length === 0;
     const fault = undecided ? "the store has not decided yet" : describeBlockers(blockedBy, session);

@@ -151,6 +151,17 @@ const CASES: Readonly<Record<string, Case>> = {
     one.grant(2, "EX");
   },
 
+  "[P-26] a refusal names the holder at another daemon before those who wait here": (bench, daemon) => {
+    const [one, other] = [daemon(), daemon()];
+    one.grant(1, "EX");
+    bench.pass(600);
+    equal(other.acquire(1, "PR", { waitMs: 5_000 }), undefined);
+    bench.pass(700);
+    const answer = other.acquire(2, "EX", { waitMs: 0 });
+    ok(answer?.type === "refused" && answer.code === "BUSY");
+    deepEqual(answer.blockedBy?.map(({ mode }) => mode), ["EX", "PR"]);
+  },
+
   "[P-40] who tells the strongest mode that other daemons hold": (_bench, daemon) => {
     const [one, observer] = [daemon(), daemon()];
     equal(observer.outside(), null);
