@@ -127,7 +127,7 @@ export class Requester {
    */
   async acquire(names: string | readonly string[], options: AcquireOptions = {}): Promise<Lock> {
     // All others are for the server, which refuses those that it does not know.
-    const { wait, signal, onYield, onExpiring: _told, renew: _renews, ...asked } = options;
+    const { wait, signal, onYield, onExpiring: _told, renew: _renews, ...asked } = checked(options);
     const fields = {
       ...asked,
       ...(typeof names === "string" ? { name: names } : { names }),
@@ -194,7 +194,7 @@ export class Requester {
    */
   async tryAcquire(names: string | readonly string[], options: TryOptions = {}): Promise<Lock | null> {
     try {
-      return await this.acquire(names, { ...options, wait: 0 });
+      return await this.acquire(names, { ...checked(options), wait: 0 });
     } catch (error) {
       if (error instanceof LockError && error.code === "BUSY") return null;
       throw error;
@@ -239,7 +239,7 @@ export class Requester {
    *
    * @throws the error of `body`: the work is then left to the next caller.
    * @throws {LockLostError} when `body` succeeded but the lock was lost before it ended.
-   * @throws {TypeError} when `every` is not a duration.
+   * @throws {TypeError} when `every` is not a duration, or a text without a unit.
    * @throws like {@link acquire}; `BUSY` with `wait: 0` while another client does the work.
    */
   async once<T>(
@@ -248,7 +248,8 @@ export class Requester {
     body: Body<T>,
   ): Promise<OnceResult<Awaited<T>>> {
     const everyMs = typeof every === "number" ? every : parseDuration(every, LIFE_MS_MAX);
-    if (everyMs === undefined) {
+    // The command line takes a text without a unit for seconds, and a number here is milliseconds.
+    if (everyMs === undefined || (typeof every === "string" && /\d$/.test(every))) {
       throw new TypeError(`Cannot do work every ${every}: want a time like 30m, 24h, 7d`);
     }
     let lock: Lock;
@@ -272,6 +273,14 @@ export class Requester {
       throw new LockTimeoutError({ code: "TIMEOUT", message: error.message, cause: error });
     }
   }
+}
+
+/** Returns options that are an object: other libraries take a function, or a time, in their place. */
+function checked<T>(options: T): T {
+  if (typeof options === "object") return options;
+  throw new TypeError(
+    `Cannot lock with a ${typeof options} as options: want { wait }, or request(name, options, body)`,
+  );
 }
 
 /**

@@ -106,7 +106,7 @@ export interface ConnectParts {
  * await client.close();
  * ```
  *
- * @throws {TypeError} for an invalid address.
+ * @throws {TypeError} for an invalid address, or an unknown option.
  * @throws {RangeError} for an invalid timeout or grace, and without any address.
  * @throws {ConnectionError} with the code `UNREACHABLE` when no server could be reached for
  *   `connectTimeoutMs`, or that of a refusal; at once when all refuse and will do so again:
@@ -132,13 +132,13 @@ export async function connectWith(
   const servers = list.split(/,(?= *\w+:)/).map(parseAddress);
   // A browser has no process, and its polyfill may say 0.
   const ownPid = (globalThis as { process?: { pid?: number } }).process?.pid || undefined;
-  const { name, host, pid = ownPid, accessKey, grace, reason, labels, signal, reconnect = true } = options;
-  const { connectTimeoutMs = CONNECT_MS_DEFAULT } = options;
+  const { name, host, pid = ownPid, accessKey, grace, reason, labels, signal, ...more } = options;
+  const { connectTimeoutMs = CONNECT_MS_DEFAULT, reconnect = true, ...ofDialer } = more;
   checkTime("within", connectTimeoutMs, 1, CONNECT_MS_MAX);
   if (grace !== undefined) checkTime("with a grace of", grace, GRACE_MS_MIN, LIFE_MS_MAX);
   signal?.throwIfAborted();
   const clock = parts.clock ?? (options.unref ? IDLE_CLOCK : RUNTIME_CLOCK);
-  const { dial, end } = await openDialer(options, clock);
+  const { dial, end } = await openDialer(ofDialer, clock);
   const opening = Failover.open({
     servers,
     dial: parts.dial ?? dial,
@@ -154,9 +154,11 @@ export async function connectWith(
 
 /** Returns the function that dials servers, and the one to call when the client is closed. */
 async function openDialer(
-  { liveness = "event-loop", worker, webSocket, ca, unref }: ConnectOptions,
+  { liveness = "event-loop", worker, webSocket, ca, unref, ...unknown }: ConnectOptions,
   clock: Clock,
 ): Promise<{ readonly dial: Dial; readonly end: () => void }> {
+  const [option] = Object.keys(unknown);
+  if (option) throw new TypeError(`Cannot connect with ${option}: there is no such option`);
   if (liveness === "event-loop") return { dial: dialer({ webSocket, ca, unref }), end() {} };
   if (liveness !== "process") {
     throw new TypeError(`Cannot connect with liveness ${liveness}: it is none of event-loop process`);

@@ -443,9 +443,9 @@ async function currentAccessKey(
   accessKey: AccessKey | undefined,
   signal: AbortSignal,
 ): Promise<string | undefined> {
-  if (typeof accessKey !== "function") return accessKey?.trim();
+  // A file that was read without an encoding is a `Buffer`.
+  if (typeof accessKey !== "function") return accessKey?.toString().trim();
   const asked = Promise.resolve(accessKey());
   if (!await isSettledFirst(asked, signal)) throw signal.reason;
-  // A file that was read without an encoding is a `Buffer`.
   return (await asked)?.toString().trim();
 }

@@ -139,6 +139,7 @@ class AcquireOptions(TypedDict, total=False):
 
 
 _SECONDS = {"wait", "ttl", "max_hold", "at_least", "every", "grace"}
+_CALLBACKS = ("on_lost", "on_expiring", "on_yield")
 
 
 def _fields(**options: Any) -> Message:
@@ -146,6 +147,8 @@ def _fields(**options: Any) -> Message:
     fields = {}
     for option, value in options.items():
         first, *others = option.split("_")
+        if first == "on" and option not in _CALLBACKS:
+            raise TypeError(f"Cannot use {option}: want one of {', '.join(_CALLBACKS)}")
         if value is not None and first != "on":
             value = round(_seconds(option, value) * 1000) if option in _SECONDS else value
             fields[first + "".join(map(str.title, others))] = value
@@ -155,7 +158,7 @@ def _fields(**options: Any) -> Message:
 def _seconds(option: str, value: Any) -> float:
     """Checks a time that a caller has given."""
     try:
-        is_time = math.isfinite(value)
+        is_time = math.isfinite(value) and value >= 0
     except TypeError:
         is_time = False
     if not is_time:
@@ -257,7 +260,7 @@ class Client:
         Calls `work(lock)` under a lock, if that is due: once in `every` seconds, wherever it runs. Returns
         False when it was done within that time. When it raises, it is left to the next one who asks.
         """
-        if "every" not in options:
+        if options.get("every") is None:
             raise TypeError("once() wants every=…")
         with contextlib.ExitStack() as stack:
             try:
@@ -400,6 +403,11 @@ def lock(names: Names, **options: Unpack[AcquireOptions]) -> ContextManager[Lock
 class _Block(contextlib._GeneratorContextManager):  # type: ignore[type-arg]
     """What `contextlib.contextmanager` makes, but as a decorator it refuses work that begins after the call."""
 
+    def __enter__(self) -> Any:
+        if not hasattr(self, "args"):
+            raise RuntimeError("Cannot enter a block twice: call lock() for each")
+        return super().__enter__()
+
     def __call__(self, work: Any) -> Any:
         tests = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
         if any(test(work) for test in tests):
@@ -443,6 +451,16 @@ class Lock:
 
     def __repr__(self) -> str:
         return f"<distrilock.Lock {self.name} {self.mode} token={self.token} held={self.held}>"
+
+    def __enter__(self) -> Lock:
+        return self
+
+    def __exit__(self, failure: object, *_: object) -> None:
+        """Ends the block as `Client.lock` does."""
+        if failure is not None:
+            _give_back([self])
+        elif not self.release():
+            self.check()
 
     @property
     def token(self) -> int:
@@ -1323,7 +1341,11 @@ def _give_back(taken: List[Lock]) -> None:
 
 
 def _dial(address: SplitResult, timeout: float, ca_file: Optional[str]) -> socket.socket:
-    context = ssl.create_default_context(cafile=ca_file) if address.scheme == "distrilocks" else None
+    try:
+        context = ssl.create_default_context(cafile=ca_file) if address.scheme == "distrilocks" else None
+    except FileNotFoundError as error:
+        error.filename = ca_file
+        raise
     if context is not None and ca_file is not None:
         # Python 3.13 wants extensions that an authority made by a plain `openssl req -x509` has not.
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT

@@ -615,10 +615,27 @@ class ClientTest(unittest.TestCase):
             (functools.partial(lock.convert, "EX"), "wait"),
             *((acquire, option) for option in ("wait", "ttl", "max_hold", "at_least", "every")),
         ]
-        for (call, option), odd in itertools.product(calls, ("10s", "10", math.inf, [10])):
+        for (call, option), odd in itertools.product(calls, ("10s", "10", math.inf, [10], -1)):
             with self.subTest(option=option, odd=odd), self.assertRaises(ValueError) as caught:
                 call(**{option: odd})
             self.assertEqual(str(caught.exception), f"Cannot use {option}={odd!r}: want a number of seconds")
+
+    def test_mistakes_that_would_go_unnoticed_are_refused(self) -> None:
+        misspelt: Any = {"on_loss": print}
+        self.assertRaisesRegex(TypeError, "Cannot use on_loss: want ", self.client.acquire, "a", **misspelt)
+        self.assertRaisesRegex(TypeError, "wants every", self.client.once, "a", print, every=None)
+        block = self.client.lock("a")
+        with block:
+            self.assertRaisesRegex(RuntimeError, r"call lock\(\) for each", block.__enter__)
+        with self.assertRaisesRegex(distrilock.LockError, "/no/such.pem"):
+            distrilock.connect("distrilocks://127.0.0.1:1", ca_file="/no/such.pem")
+
+    def test_acquired_lock_is_released_at_the_end_of_a_with_block(self) -> None:
+        with self.client.acquire("a") as lock:
+            self.assertTrue(lock.held)
+        self.assertTrue(is_free(self.client, "a"))
+        with self.assertRaises(distrilock.LockLost), self.client.acquire("a", max_hold=0.1) as lock:
+            lock.lost.wait()
 
     def test_grace_in_milliseconds_is_more_than_the_server_gives_which_is_told(self) -> None:
         with self.assertWarnsRegex(UserWarning, "gives a grace of 3600 seconds, not of 10000 seconds") as caught:

@@ -220,6 +220,13 @@ testRest("[H-11] a lock from look to release, by its key", async (peer) => {
   deepEqual((await peer.acquire({ name: "a" })).value, { text: "page 7", valid: true });
 });
 
+testRest("[H-11] a name in place of the id of a lock is not said to have ended", async (peer) => {
+  const { key } = await peer.acquire({ name: "deploy" });
+  const answer = await peer.ask("DELETE /v1/locks/deploy", { key });
+  deepEqual(codeOf(answer), [404, "NOT_HELD"]);
+  match(answer.body.detail, /: want its id, /);
+});
+
 testRest("[H-11] the look at a lock tells the slot that it has", async (peer) => {
   await peer.acquire({ name: "a", slots: 3 });
   const { lock, key, slot } = await peer.acquire({ name: "a", slots: 3 });

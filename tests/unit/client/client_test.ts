@@ -35,6 +35,26 @@ Deno.test("Client.acquire sends what was asked for and gives the lock that was g
   ]);
 });
 
+Deno.test("Client asks for no lock when its options are a function or a time, as other libraries have them", async () => {
+  const { client, server } = await openClient();
+  const refusal = { name: "TypeError", message: /^Cannot lock with a (function|number) as options: want / };
+  for (const odd of [() => {}, 200] as never[]) {
+    const asked = [client.acquire("a", odd), client.tryAcquire("a", odd), client.request("a", odd, () => {})];
+    await Promise.all(asked.map((each) => rejects(each, refusal)));
+  }
+  const next = client.acquire("b");
+  server.grant(server.take("acquire"), 1);
+  equal((await next).id, 2);
+});
+
+Deno.test("Client.once refuses a text without a unit: it may mean seconds or milliseconds", async () => {
+  const { client } = await openClient();
+  await rejects(client.once("a", { every: "3600000" }, () => {}), {
+    name: "TypeError",
+    message: "Cannot do work every 3600000: want a time like 30m, 24h, 7d",
+  });
+});
+
 Deno.test("[P-8] Client takes answers in any order", async () => {
   const { client, server } = await openClient();
   const waits = [client.acquire("a"), client.acquire("b"), client.acquire("c")];

@@ -51,6 +51,13 @@ Deno.test("connect says that it has no address when a variable is not set", asyn
   });
 });
 
+Deno.test("connect refuses an option that it does not know", async () => {
+  await rejects(connect("distrilock://127.0.0.1:1", { graceMs: 10_000, connectTimeoutMs: 150 } as object), {
+    name: "TypeError",
+    message: "Cannot connect with graceMs: there is no such option",
+  });
+});
+
 Deno.test("connect takes several addresses in one text, as DISTRILOCK_SERVER has them", async () => {
   await rejects(
     connect("distrilock://127.0.0.1:1, distrilock://127.0.0.1:2", { connectTimeoutMs: 150 }),

@@ -475,6 +475,13 @@ Deno.test("connect and requests that find no server are rejected with the caller
   await checkStack(() => searching.client.acquire("a"), () => searching.client.close());
 });
 
+Deno.test("connect takes an access key that was read without an encoding", async () => {
+  const opened = await openClient({ reconnect: true, accessKey: Buffer.from("key\n") as never });
+  opened.server.cut();
+  await opened.clock.advance(200);
+  equal(opened.network.server.take("hello").accessKey, "key");
+});
+
 Deno.test("connect asks the function that gives its access key before each hello, and trims what it gives", async () => {
   const keys = ["old\n", Buffer.from("older\n") as never, "new"];
   const opened = await openClient(
