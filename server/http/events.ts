@@ -169,6 +169,8 @@ class EventStream implements SessionListener {
     outgoing: ServerResponse,
     { access, seq }: { readonly access: Access; readonly seq: number | undefined },
   ): void {
+    // It has ended since it was asked for. The client asks again.
+    if (!this.#session) return void outgoing.end();
     // No limit would count what waits for it, however often the stream is resumed.
     if (this.#reader?.outgoing.writableNeedDrain) this.#reader.outgoing.destroy();
     this.#stopTelling();

@@ -48,6 +48,8 @@ export class HttpRequest {
   access: Access | Unauthenticated | undefined;
   /** The access of the client, from {@link callerOf} on: below `/v1/` before the route is called. */
   caller!: Access;
+  /** Does work in the share of the time that the request counts for; set before its route is called. */
+  inShare!: <T>(work: () => T | Promise<T>) => Promise<T>;
   /** Called when the answer did not reach the client. */
   onUnsent: (() => void) | undefined;
   readonly #body: Promise<Uint8Array> | undefined;
@@ -114,13 +116,10 @@ export class HttpRequest {
     if (encoding.toLowerCase() !== "identity") {
       throw badRequest(`Cannot read a body in ${JSON.stringify(encoding)}: want it as it is`, 415);
     }
-    let value: unknown;
-    try {
-      value = JSON.parse(UTF_8.decode(bytes));
-    } catch (error) {
+    const value = await this.inShare<unknown>(() => JSON.parse(UTF_8.decode(bytes))).catch((error) => {
       if (!(error instanceof SyntaxError) && !(error instanceof TypeError)) throw error;
       throw badRequest("Cannot read the body: it is no JSON in UTF-8");
-    }
+    });
     if (!isFields(value)) throw badRequest("Cannot read the body: it is no JSON object");
     return value;
   }

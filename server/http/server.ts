@@ -202,11 +202,11 @@ export class HttpServer {
   async #answer(connection: Connection, incoming: IncomingMessage, outgoing: ServerResponse): Promise<void> {
     const { connections, log, pages, limits: { requestTimeoutMs } } = this.#options;
     connection.requests.push(incoming);
-    await connection.answered;
-    if (incoming.socket.destroyed) return;
     const hasBody = "content-length" in incoming.headers || "transfer-encoding" in incoming.headers;
     const body = hasBody ? readBody(incoming, connections.limits.frameBytesMax) : undefined;
     const request = readRequest(incoming, connection.peer, body);
+    await connection.answered;
+    if (incoming.socket.destroyed) return;
     const closed = new Promise<void>((resolve) => {
       outgoing.on("close", () => {
         // The time to begin the next request, and to send it. `node:http` has no limit for one who sends
@@ -223,7 +223,10 @@ export class HttpServer {
       const answer = await this.#respond(request, connection);
       // A turn also makes room for the answer.
       connections.turn(() => connections.commit());
-      send(answer, outgoing, request instanceof HttpRequest ? pages.corsHeaders(request.headers) : {});
+      const more = request instanceof HttpRequest ? pages.corsHeaders(request.headers) : {};
+      // A stream may begin with many events.
+      if (typeof answer.body !== "function") send(answer, outgoing, more);
+      else await this.#inShare(connection, () => send(answer, outgoing, more));
       if (typeof answer.body !== "function" && !outgoing.destroyed) {
         const caller = request instanceof HttpRequest ? request.caller : undefined;
         connections.setUnsent(connection, answer.body?.length ?? 0, caller?.account);
@@ -241,18 +244,27 @@ export class HttpServer {
   /** Answers a request when it is scheduled, whatever it asks for. */
   async #respond(request: HttpRequest | Answer, connection: Connection): Promise<Answer> {
     if (!(request instanceof HttpRequest)) return request;
-    let answered!: Answer | Promise<Answer>;
     const { peer } = connection;
     // Who sends no access key may still ask whether the daemon is well.
     const access = request.headers.has("authorization") ? accessFor(request, this.#options.gate) : undefined;
     const isVital = VITAL_PATHS.test(request.path) && request.path !== "/metrics";
     const account = access && isAccess(access) ? access.account : peer;
-    await this.#options.connections.scheduler.run(httpShare(account, { isVital }), () => {
+    request.inShare = (work) => this.#inShare(httpShare(account, { isVital }), work);
+    const answer = await request.inShare(() => {
       // Else clients that give up and ask again would make the line ever longer.
       const isAbandoned = request.signal.aborted && request.method === "GET" && !isVital;
-      answered = isAbandoned ? { status: 204, headers: {} } : this.#route(request, connection);
+      return isAbandoned ? { status: 204, headers: {} } : this.#route(request, connection);
     });
-    return await this.#afterPause(await answered);
+    return await this.#afterPause(answer);
+  }
+
+  /**
+   * Does work in a client's share of the time. What follows an `await` is in none, so all that a peer can
+   * make expensive has to come through here again.
+   */
+  #inShare<T>(client: Client, work: () => T | Promise<T>): Promise<T> {
+    const { scheduler } = this.#options.connections;
+    return new Promise((resolve) => void scheduler.run(client, () => resolve(Promise.try(work))));
   }
 
   /** Refuses a web page of another site; undefined when the request may be answered. */
@@ -295,13 +307,15 @@ export class HttpServer {
     // It is not read until its upgrade: an earlier request that waits would not notice a disconnect.
     if (!connection || connection.requests.length > 0) return void socket.destroy();
     const first = Buffer.concat([early, connection.leave()]);
+    const request = readRequest(incoming, connection.peer);
     // The parser has to return first.
     await connection.answered;
-    if (socket.destroyed) return;
-    const request = readRequest(incoming, connection.peer);
-    const refusal = request instanceof HttpRequest
-      ? this.#becomeWebSocket(request, connection, { socket, early: first })
-      : request;
+    socket.pause();
+    const refusal = await this.#inShare(connection, () => {
+      if (socket.destroyed) return undefined;
+      if (!(request instanceof HttpRequest)) return request;
+      return this.#becomeWebSocket(request, connection, { socket, early: first });
+    });
     if (!refusal) return;
     const outgoing = new ServerResponse(incoming);
     outgoing.assignSocket(socket);

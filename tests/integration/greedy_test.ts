@@ -3,13 +3,13 @@ import { equal, match, ok } from "node:assert/strict";
 import { connect } from "../../client/mod.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
 import { hasOpenssl, startTlsDaemon } from "../support/certificates.ts";
-import { startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
+import { startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";
 import { turnsPass } from "../support/stage_steps.ts";
 import { pause } from "../support/storm_players.ts";
 import { type Greedy, type GreedyKind, startGreedy } from "../support/greedy.ts";
 import { readToEnd } from "../support/hostile_input.ts";
-import { rawHttp } from "../support/raw_http.ts";
+import { rawHttp, UPGRADE } from "../support/raw_http.ts";
 
 const RENEWALS = 9;
 
@@ -147,6 +147,52 @@ Deno.test("[P-86] requests over HTTP whose bodies end at once have one share of 
   const before = answers.filter((answer) => answer.includes('"code":"BUSY"')).length;
   ok(before < sockets.length / 4, `${before} requests were carried out before the release`);
 });
+
+const FIELDS = JSON.stringify(Object.fromEntries(Array.from({ length: 6_000 }, (_, at) => [`f${at}`, 0])));
+const LABEL = encodeURI(String.fromCharCode(...Array.from({ length: 850 }, (_, at) => 0x4e00 + at)));
+
+/** Requests that take milliseconds to read: their first line, and what follows the header `Host`. */
+const HARD_TO_READ: Readonly<Record<string, readonly string[]>> = {
+  bodies: [
+    "POST /v1/locks",
+    "Content-Type: application/json",
+    `Content-Length: ${FIELDS.length}`,
+    "",
+    FIELDS,
+  ],
+  addresses: [`GET http://${LABEL}.${LABEL}/`, "", ""],
+  upgrades: ["GET /distrilock", ...UPGRADE, `Sec-WebSocket-Protocol: ${",".repeat(15_000)}`, "", ""],
+};
+
+for (const [kind, [first, ...rest]] of Object.entries(HARD_TO_READ)) {
+  Deno.test(`[P-86] ${kind} that are hard to read, and end at once, have one share of the time`, async () => {
+    using directory = temporaryDirectory();
+    // In this process: then the daemon cannot work on while the test is held up.
+    await using daemon = await startDaemon(directory.path);
+    await using client = await connect(daemon.url);
+    const lock = await client.acquire("polite", { ttl: 60_000 });
+    const request = new TextEncoder().encode([`${first} HTTP/1.1`, "Host: localhost", ...rest].join("\r\n"));
+    using stack = new DisposableStack();
+    const sockets: Deno.TcpConn[] = [];
+    while (sockets.length < 300) {
+      const socket = stack.use(await Deno.connect({ port: daemon.httpPort }));
+      for (let at = 0; at < request.length - 1;) at += await socket.write(request.subarray(at, -1));
+      sockets.push(socket);
+    }
+    equal((await rawHttp(daemon.httpPort, ["GET /v1/status HTTP/1.1", "Host: localhost"])).status, 200);
+    let [answers, most] = [0, 0];
+    const answered = Promise.all(sockets.map(async (socket) => {
+      await socket.write(request.subarray(-1));
+      await socket.read(new Uint8Array(1)).finally(() => answers++);
+    }));
+    for (let before = 0; before < sockets.length; before = answers) {
+      await lock.renew();
+      most = Math.max(most, answers - before);
+    }
+    await answered;
+    ok(most < sockets.length / 3, `${most} answers between two of the polite client`);
+  });
+}
 
 Deno.test({
   name: "[P-86] eight clients that pipeline hold nobody up (pairs, with TLS)",
