@@ -127,12 +127,24 @@ function trace(
 }
 
 /**
- * Yields the places that block a waiter, or a new request that is about to wait. For each name these are
- * holders of conflicting modes, conversions that precede it, then earlier waiters.
+ * Yields the places that block a waiter, or a new request that is about to wait: the holders that are in
+ * its way at any of its names, then the earlier waiters.
  */
 export function* blockersOf(waiter: Waiter): Generator<Place> {
-  if (waiter instanceof Conversion) yield* blockersOfConversion(waiter);
-  else for (const place of waiter.places) yield* blockersAt(place);
+  if (waiter instanceof Conversion) return yield* blockersOfConversion(waiter);
+  const others: Iterable<Place>[] = [];
+  for (const place of waiter.places) {
+    let holders = 0;
+    for (const blocker of blockersAt(place)) {
+      if (blocker.request.state !== "held") {
+        others.push(blockersAt(place).drop(holders));
+        break;
+      }
+      holders++;
+      yield blocker;
+    }
+  }
+  for (const blockers of others) yield* blockers;
 }
 
 /** Yields the places that block one name of a request. */

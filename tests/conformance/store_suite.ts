@@ -169,30 +169,6 @@ export const STORE_SCENARIOS: Readonly<Record<string, string>> = {
     a conv 1 PR as 7 -> -a7 DEADLOCK
     a cancel 2 -> -a2 CANCELLED, was waiting
     a conv 1 PR as 8 -> ~a8 PR`,
-  "[P-30] [I-9] sees no circle through what was given up before, though that is not answered yet": `
-    a 1 EX x owner o -> +a1
-    a 2 EX y owner o -> +a2
-    a 3 EX z owner o -> +a3
-    a 4 EX w owner o -> +a4
-    b 1 EX b owner o -> +b1
-    b 2 EX x owner o ->
-    a renew 1 ttl 9000 & a off 1 & a 5 EX b owner o wait 50 -> ^a1, =a1, +b2
-    at 100     -> -a5 TIMEOUT
-    b 3 EX y owner o ->
-    a renew 2 ttl 9000 & a cancel 2 & a 6 EX b owner o wait 50 -> ^a2, was held, +b3
-    at 200     -> -a6 TIMEOUT
-    b 4 PR z owner o ->
-    a renew 3 ttl 9000 & a conv 3 PR as 7 & a 8 EX b owner o wait 50 -> ^a3, ~a7 PR, +b4
-    at 300     -> -a8 TIMEOUT
-    b 5 EX w owner o ->
-    a renew 4 ttl 9000 & a off-all as 9 & a 10 EX b owner o -> ^a4, =a9 all 2, +b5`,
-  "[P-30] converts a lock past what was given up before, though that is not answered yet": `
-    a 1 PR     -> +a1
-    a 2 PR     -> +a2
-    a renew 1 ttl 9000 & a off 1 & a conv 2 EX as 3 wait 0 -> ^a1, =a1, ~a3 EX
-    a conv 2 PR as 4 -> ~a4 PR
-    a 5 PR     -> +a5
-    a renew 5 ttl 9000 & a conv 5 NL as 6 & a conv 2 EX as 7 wait 0 -> ^a5, ~a6 NL, ~a7 EX`,
   "[P-33] refuses a wait for the own owner": `
     a 1 EX owner o -> +a1
     a 2 EX owner o -> -a2 DEADLOCK

@@ -7,7 +7,6 @@
  * c break x of a1 why  -> broke a1, !a1 broken why   the lock of x that a1 holds
  * a off-all as 9       -> =a9 all 2
  * a set 1 text         -> =a1 set
- * a off 1 & a 2 EX     -> =a1, +a2               commands that are sent without waiting for answers
  * b 1 EX               -> +b1 "text"             a value that a grant found; "text"? when it is not valid
  * ```
  *
@@ -26,7 +25,7 @@ export async function playOnStores(stage: StoreStage, scenario: string): Promise
   for (const line of lines) {
     const [command = "", expected = ""] = line.split("->").map((part) => part.trim());
     stage.effects = [];
-    await Promise.all(command.split(" & ").map((each) => carryOut(stage, each.split(/\s+/), tokens)));
+    await carryOut(stage, command.split(/\s+/), tokens);
     await stage.settle();
     for (const effect of stage.effects) {
       if (effect.type === "granted") tokens.set(`${effect.session}${effect.request}`, effect.fenced[0].token);

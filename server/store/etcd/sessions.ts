@@ -87,8 +87,6 @@ export class EtcdSession {
   readonly notes: string[] = [];
   /** Resolves when all its tasks so far are done. */
   pending: Promise<void> = Promise.resolve();
-  /** The same for those that end or weaken a lock, or end a wait. */
-  releases: Promise<void> = Promise.resolve();
   /** Resolves when all its reads are answered that etcd let through so far. */
   reading: Promise<void> = Promise.resolve();
   /** Its commands that are neither answered nor wait for locks of others. */

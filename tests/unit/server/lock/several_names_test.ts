@@ -191,6 +191,17 @@ Deno.test("[P-26] [P-32] a refused request of several names is told who holds ea
   equal(refused.message, "Cannot lock z, y and 1 more in EX: held in EX by a and 1 more");
 });
 
+Deno.test("[P-26] a refused request of several names is told of holders before waiters, at whichever name", () => {
+  const bench = new LockBench();
+  bench.open("holder", "waiter", "late");
+  bench.acquire("holder", 1, "EX", { name: "y" });
+  bench.acquire("waiter", 1, "EX", { names: ["x", "y"] });
+  bench.acquire("late", 1, "EX", { names: ["x", "y"], waitMs: 0 });
+  const refused = bench.effects.at(-1);
+  ok(refused?.type === "refused");
+  deepEqual(refused.blockedBy?.map(({ session }) => session), ["holder", "waiter"]);
+});
+
 Deno.test("[P-32] watchers hear of every name of a request", () => {
   const bench = new LockBench();
   bench.watch();
