@@ -303,13 +303,10 @@ export class EtcdStore implements Store {
     const willWait = waitMs > 0 && this.#freeNames(request).length < request.enough;
     const sending = { names: request.names, mode: willWait ? "EX" : mode, paths: wanted.paths } as const;
     const turn = this.#order.enter(sending);
-    // Its wait must not close a circle that its client has opened before.
-    const releases = waitMs > 0 && wanted.owner !== undefined ? session.releases : undefined;
     this.#sessions.begin(session);
     void this.#queue(request, async () => {
       try {
         await turn;
-        await releases;
         // A try takes no place in a queue, so later requests need not wait for its answer.
         if (waitMs === 0) this.#order.leave(sending);
         if (request.enough < request.places.length) await this.#askForAny(request);
@@ -866,7 +863,7 @@ export class EtcdStore implements Store {
       this.#setDue(begun, reply.dueMs);
       await this.#convert(begun);
       if (reply.isGiven) await this.#takeConversionBack(begun);
-    }, { isOrdered: true, isStronger: known && !covers(known.mode, mode), waitMs, isConvert: true });
+    }, { isOrdered: true, waitMs, isConvert: true });
   }
 
   async #convert(conversion: LocalConversion): Promise<void> {
@@ -1119,14 +1116,15 @@ export class EtcdStore implements Store {
   }
 
   /**
-   * Runs a command for a lock, in the order of {@link EtcdStore.#queue}. `waitMs`: how long it may wait.
-   * `isVital`: it is carried out even if it was refused before its turn.
+   * Runs a command for a lock, after all earlier ones for it. `isOrdered`: later acquires of its names are
+   * sent after that. `waitMs`: how long it may wait. `isVital`: it is carried out even if it was refused
+   * before its turn.
    */
   #withLock(
     command: LockCommand,
     verb: string,
     work: (lock: LocalRequest, reply: Reply) => Promise<void> | void,
-    { isOrdered = false, isStronger = false, waitMs = Infinity, isVital = false, isConvert = false } = {},
+    { isOrdered = false, waitMs = Infinity, isVital = false, isConvert = false } = {},
   ): void {
     const lock = this.#find(command.session, command.lock);
     const what = `${verb} ${lock ? withoutSlot(lock.place.name) : command.lock}`;
@@ -1144,31 +1142,21 @@ export class EtcdStore implements Store {
         if (lock.conversion?.reply === reply) await this.#takeConversionBack(lock.conversion, refusal);
         else this.#give(reply, refusal);
       }
-    }, { isOrdered, isStronger });
+    }, { isOrdered });
   }
 
-  /**
-   * Runs a task after all earlier ones for a request. `isOrdered`: it changes what is held or waits, so later
-   * acquires of its names are sent after it. Such a task is one of its session's releases, unless it makes a
-   * lock stronger: then it follows those.
-   */
+  /** Runs a task after all earlier ones for a request. */
   #queue(
     request: LocalRequest,
     work: () => Promise<void>,
-    { isOrdered = false, isStronger = false } = {},
+    { isOrdered = false } = {},
   ): Promise<void> {
-    const { session, pending } = request;
     const sending = isOrdered
       ? { names: request.names, mode: "EX", paths: request.paths } as const
       : undefined;
     if (sending) this.#order.join(sending);
-    const earlier: Promise<unknown> = isStronger ? Promise.all([pending, session.releases]) : pending;
-    const done = this.#follow(
-      session,
-      earlier.then(work).finally(() => sending && this.#order.leave(sending)),
-    );
-    if (isOrdered && !isStronger) session.releases = session.releases.then(() => done);
-    return request.pending = done;
+    const whole = request.pending.then(work).finally(() => sending && this.#order.leave(sending));
+    return request.pending = this.#follow(request.session, whole);
   }
 
   /** Records a running task of a session: its reads wait for that. */
