@@ -45,12 +45,12 @@ export class EventStreams {
     const [, word = "", seq] = /^([A-Za-z0-9_-]{1,64})\.(\d{1,15})$/.exec(last ?? "") ?? [];
     const known = this.#streams.get(word);
     if (known?.isOf(access, prefix)) {
-      return { status: 200, headers, body: (to) => known.tell(to, { access, seq: Number(seq) }) };
+      return { status: 200, headers, body: known.body({ access, seq: Number(seq) }) };
     }
     const stream = this.#open(client, prefix);
     // A client of a stream that no longer exists has missed events.
     const from = { access, seq: last === null ? undefined : UNKNOWN_SEQ };
-    return { status: 200, headers, body: (to) => stream.tell(to, from) };
+    return { status: 200, headers, body: stream.body(from) };
   }
 
   #open(client: HttpClient, prefix: string): EventStream {
@@ -94,6 +94,12 @@ const UNKNOWN_SEQ = 999_999_999_999_999;
 /** The id of the only watch of the session. */
 const WATCH = 1;
 
+/** Who reads a stream, and the last event that it has. */
+interface Position {
+  readonly access: Access;
+  readonly seq: number | undefined;
+}
+
 interface EventStreamOptions {
   readonly client: HttpClient;
   /** The id of the stream; it cannot be guessed. */
@@ -124,6 +130,8 @@ class EventStream implements SessionListener {
   readonly #memory: Told[] = [];
   #session: Session | undefined;
   #reader: Reader | undefined;
+  /** Answers that wait for their turn to begin. */
+  #comingReaders = 0;
   #refusal: Refusal | undefined;
   #lastSeq = 0;
   /** The timer for the next heartbeat while it is read, and for its end while it is not. */
@@ -154,21 +162,27 @@ class EventStream implements SessionListener {
   }
 
   get isRead(): boolean {
-    return this.#reader !== undefined;
+    return this.#reader !== undefined || this.#comingReaders > 0;
   }
 
   get unsentBytes(): number {
     return this.#reader?.unsentBytes ?? 0;
   }
 
+  /** Returns the body of an answer. The stream counts as read from now on. */
+  body(from: Position): (outgoing: ServerResponse) => void {
+    this.#comingReaders++;
+    return (outgoing) => {
+      this.#comingReaders--;
+      this.#tell(outgoing, from);
+    };
+  }
+
   /**
    * Sends a reader all events after `seq`, past and future; only future ones when undefined. A previous
    * reader is disconnected. `access` is that of the reader, which may have another access key by now.
    */
-  tell(
-    outgoing: ServerResponse,
-    { access, seq }: { readonly access: Access; readonly seq: number | undefined },
-  ): void {
+  #tell(outgoing: ServerResponse, { access, seq }: Position): void {
     // It has ended since it was asked for. The client asks again.
     if (!this.#session) return void outgoing.end();
     // No limit would count what waits for it, however often the stream is resumed.

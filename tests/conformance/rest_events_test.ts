@@ -351,3 +351,25 @@ testRest("[H-20] of streams, those that nobody reads make room for one that is r
   await peer.acquire({ name: "a" });
   deepEqual([await one.happening(), await two.happening()], ["granted a", "granted a"]);
 }, ["--event-streams-max", "2"]);
+
+testRest(
+  "[H-20] of many streams that are asked for at once, each begins or is refused",
+  async (_peer, daemon) => {
+    using stack = new DisposableStack();
+    const sockets: Deno.TcpConn[] = [];
+    while (sockets.length < 100) sockets.push(stack.use(await Deno.connect({ port: daemon.httpPort })));
+    const request = new TextEncoder().encode("GET /v1/events HTTP/1.1\r\nHost: localhost\r\n\r\n");
+    const ends = await Promise.all(sockets.map(async (socket) => {
+      await socket.write(request);
+      for (let [text, bytes] = ["", new Uint8Array(1_000)];;) {
+        const count = await within("an answer", socket.read(bytes));
+        ok(count, text);
+        text += new TextDecoder().decode(bytes.subarray(0, count));
+        const end = /retry:|LIMIT|\r\n0\r\n/.exec(text);
+        if (end) return end[0];
+      }
+    }));
+    deepEqual(ends.filter((end) => end !== "LIMIT"), ["retry:", "retry:"]);
+  },
+  ["--event-streams-max", "2"],
+);
