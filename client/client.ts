@@ -122,6 +122,7 @@ export class Requester {
    * @throws {LockError} when it was refused otherwise: `BUSY`, `DEADLOCK`, `QUEUE_FULL`, `BAD_REQUEST` for a
    *   bad name, …
    * @throws {LockLostError} when it was granted, but its `ttl` ran out on the way.
+   * @throws {TypeError} when `options` is no object.
    * @throws the reason of `signal`, once the server confirmed that nothing is left of the wait, or was silent
    *   for 2 s.
    */

@@ -199,9 +199,8 @@ export class HttpLocks {
   /** Returns why a lock is not known here. */
   #isAt(id: string): Refusal {
     if (!/\.\d+$/.test(id)) {
-      const message = `Cannot find the lock ${
-        JSON.stringify(id)
-      }: want its id, the field "lock" of its grant`;
+      const shown = JSON.stringify(id);
+      const message = `Cannot find the lock ${shown}: want its id, the field "lock" of its grant`;
       return new Refusal({ code: "NOT_HELD", message });
     }
     const [session = ""] = id.split(".", 1);
