@@ -863,7 +863,7 @@ export class EtcdStore implements Store {
       this.#setDue(begun, reply.dueMs);
       await this.#convert(begun);
       if (reply.isGiven) await this.#takeConversionBack(begun);
-    }, { isOrdered: true, waitMs, isConvert: true });
+    }, { isOrdered: true, waitMs, isConvert: true, needsMode: true });
   }
 
   async #convert(conversion: LocalConversion): Promise<void> {
@@ -996,15 +996,23 @@ export class EtcdStore implements Store {
       lock.mode = mode;
       lock.place.created = converted;
     }
-    for (let attempt = 0; lock.conversion === lowering && lock.state === "held"; attempt++) {
-      if (this.#work.isClosed) return;
+    const isNeeded = () => lock.conversion === lowering && lock.state === "held" && !this.#work.isClosed;
+    const lower = async () => {
       try {
-        await this.#convert(lowering);
+        if (isNeeded()) await this.#convert(lowering);
       } catch (error) {
         if (!(error instanceof EtcdFault)) throw error;
-        await this.#work.rest(attempt);
       }
-    }
+    };
+    // Other commands have their turn between the attempts: a full etcd may refuse it for hours.
+    const retry = async () => {
+      for (let attempt = 0; isNeeded(); attempt++) {
+        await this.#work.rest(attempt);
+        await this.#queue(lock, lower, { isOrdered: true });
+      }
+    };
+    await lower();
+    void this.#work.run(retry());
   }
 
   /** Makes a refusal that names the parties that block a conversion. */
@@ -1055,7 +1063,7 @@ export class EtcdStore implements Store {
       if (!isSet) return this.#give(reply, notHeld(command, reply.what));
       lock.openValue = text;
       this.#give(reply, { type: "value-set", session, request, lock: id });
-    });
+    }, { needsMode: true });
   }
 
   /** Checks with etcd whether a lock is held. */
@@ -1118,13 +1126,14 @@ export class EtcdStore implements Store {
   /**
    * Runs a command for a lock, after all earlier ones for it. `isOrdered`: later acquires of its names are
    * sent after that. `waitMs`: how long it may wait. `isVital`: it is carried out even if it was refused
-   * before its turn.
+   * before its turn. `needsMode`: the lock first gets the mode that its client was told of, see
+   * {@link EtcdStore.#lower}.
    */
   #withLock(
     command: LockCommand,
     verb: string,
     work: (lock: LocalRequest, reply: Reply) => Promise<void> | void,
-    { isOrdered = false, waitMs = Infinity, isVital = false, isConvert = false } = {},
+    { isOrdered = false, waitMs = Infinity, isVital = false, isConvert = false, needsMode = false } = {},
   ): void {
     const lock = this.#find(command.session, command.lock);
     const what = `${verb} ${lock ? withoutSlot(lock.place.name) : command.lock}`;
@@ -1132,8 +1141,9 @@ export class EtcdStore implements Store {
     const reply = this.#owe(command, what, { waitMs, lock: command.lock, isConvert });
     void this.#queue(lock, async () => {
       if (reply.isGiven && !isVital) return;
-      if (lock.state !== "held") return this.#give(reply, notHeld(command, what));
       try {
+        if (needsMode && lock.toldMode !== lock.mode) await this.#convert(lock.conversion!);
+        if (lock.state !== "held") return this.#give(reply, notHeld(command, what));
         await work(lock, reply);
       } catch (error) {
         if (!(error instanceof EtcdFault)) throw error;

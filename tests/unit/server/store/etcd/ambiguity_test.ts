@@ -7,6 +7,7 @@
 import { deepEqual, ok } from "node:assert/strict";
 import type { SessionId } from "../../../../../server/store/store.ts";
 import { STORE_SCENARIOS } from "../../../../conformance/store_suite.ts";
+import { eventually } from "../../../../support/eventually.ts";
 import type { Fate } from "../../../../support/fake_etcd.ts";
 import { oneOf, randomFrom } from "../../../../support/random.ts";
 import { breathe, pass, said } from "../../../../support/stage_steps.ts";
@@ -189,6 +190,38 @@ for (const isDone of [false, true]) {
     },
   );
 }
+
+Deno.test("[I-6] [I-15] EtcdStore renews and releases a lock whose weaker mode a full etcd does not take", async () => {
+  for (const [from, to, isDone] of [["EX", "PR", false], ["PR", "EX", true]] as const) {
+    for (const end of ["release", "room"] as const) {
+      await using stage = new FakeEtcdStage();
+      await playOnStores(stage, `a 1 ${from} ttl 9000 -> +a1`);
+      const [a, session] = [stage.home("a"), "a" as SessionId];
+      stage.etcd.fate = (transaction) => {
+        if (isDone && !stage.etcd.isDown) stage.etcd.transact(transaction);
+        stage.etcd.isDown = true;
+        return "fine";
+      };
+      a.convert({ session, request: 2, lock: 1, mode: to, waitMs: 0 }, 0);
+      await pass(stage, 1_000);
+      deepEqual(said(stage), [isDone ? "refused a2 STORE_UNAVAILABLE" : "converted a2"]);
+      stage.etcd.fate = () => "full";
+      stage.etcd.isDown = false;
+      a.renew({ session, request: 3, lock: 1 }, stage.nowMs);
+      a.verify({ session, request: 4, lock: 1 }, stage.nowMs);
+      a.convert({ session, request: 5, lock: 1, mode: "CR", waitMs: 0 }, stage.nowMs);
+      await eventually("all are answered", () => stage.effects.length === 3);
+      deepEqual(said(stage), ["refused a5 STORE_UNAVAILABLE", "renewed a3", "verified a4"]);
+      if (end === "room") {
+        stage.etcd.fate = () => "fine";
+        await playOnStores(stage, "a set 1 text as 6 -> -a6 BAD_REQUEST\nb 1 PR -> +b1");
+      } else {
+        await playOnStores(stage, "a off 1 -> =a1");
+        deepEqual(stage.etcd.keys("t/h/"), []);
+      }
+    }
+  }
+});
 
 Deno.test("[P-38] [I-17] EtcdStore: a conversion that waits is over in time while etcd is silent, also when it was done in the last moment", async () => {
   for (const renews of [false, true]) {
