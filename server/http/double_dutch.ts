@@ -87,8 +87,11 @@ function statusOf({ status, error: { code } }: Refusal): number {
 class DutchLocks {
   readonly #parts: HttpParts;
   readonly #locks: HttpLocks;
-  /** The held locks, by their names: they are held in EX, so each name has one. */
-  readonly #held = new Map<string, HttpLock>();
+  /**
+   * The held locks, by their names: they are held in EX, so each name has one. Their keys are kept, since
+   * making thousands for {@link list} would hold up all clients.
+   */
+  readonly #held = new Map<string, { readonly lock: HttpLock; readonly key: string }>();
 
   constructor(parts: HttpParts, locks: HttpLocks) {
     this.#parts = parts;
@@ -114,7 +117,7 @@ class DutchLocks {
     const held: { lock?: HttpLock; hasEnded?: true } = {};
     const onEnd = () => {
       held.hasEnded = true;
-      if (this.#held.get(name) === held.lock) this.#held.delete(name);
+      if (this.#held.get(name)?.lock === held.lock) this.#held.delete(name);
     };
     const command = { id: 1, op: "acquire", names: [name], mode: "EX", wait, ttl } as const;
     const lock = held.lock = await this.#locks.acquire({ command }, {
@@ -123,9 +126,10 @@ class DutchLocks {
       onEnd,
       foundBy: null,
     });
-    if (!held.hasEnded) this.#held.set(name, lock);
+    const key = this.#locks.keyOf(lock);
+    if (!held.hasEnded) this.#held.set(name, { lock, key });
     request.onUnsent = () => this.#locks.unsent(lock);
-    return this.#locks.keyOf(lock);
+    return key;
   }
 
   /**
@@ -137,9 +141,9 @@ class DutchLocks {
   ): Promise<string> {
     const { caller } = this.#clientOf(request);
     const name = readDutchName(text);
-    const lock = this.#held.get(name);
+    const { lock, key: wanted = name } = this.#held.get(name) ?? {};
     // Compared in any case, so that the time reveals nothing.
-    const fits = isSameText(lock ? this.#locks.keyOf(lock) : name, key);
+    const fits = isSameText(wanted, key);
     if (!lock?.session.belongsTo(caller) || !fits) {
       const message = `Cannot release ${name}: nobody holds it with that key`;
       throw new Refusal({ code: "NOT_HELD", message });
@@ -156,12 +160,12 @@ class DutchLocks {
     const { caller } = this.#clientOf(request);
     const { sessions: { clock }, apiKey } = this.#parts;
     const wallMs = epochMsOf(clock) + clock.now();
-    return [...this.#held].flatMap(([name, lock]) => {
+    return [...this.#held].flatMap(([name, { lock, key }]) => {
       const { expires } = lock.session.holding(lock.request) ?? {};
       if (expires === undefined || !caller.allows("read", name)) return [];
       return {
         lockname: textOf(name) ?? name,
-        sessiontoken: apiKey !== null && lock.session.belongsTo(caller) ? this.#locks.keyOf(lock) : "",
+        sessiontoken: apiKey !== null && lock.session.belongsTo(caller) ? key : "",
         remaining: Math.max(0, Math.ceil((expires - wallMs) / 1_000)),
       };
     });
