@@ -23,6 +23,7 @@ const ANSWERS_BETWEEN: Readonly<Record<Exclude<GreedyKind, "connects">, number>>
   strangers: 30_000,
   "empty lines": 20_000,
   "text lines": 1_500,
+  gob: 200,
   websocket: 2_000,
   http: 700,
   "health checks": 700,

@@ -29,6 +29,10 @@ interface Kind {
 }
 
 const HELLO = '{"id":1,"op":"hello","version":1}';
+/** How Go begins a stream of the original's requests, in hexadecimal. */
+const GOB_REQUEST_TYPE =
+  "54ff810301010b4c6f636b5265717565737401ff82000104010c56657273696f6e4d616a6f72010600010c56657273696f6e4d" +
+  "696e6f720106000107436f6d6d616e6401060001084c6f636b4e616d65010c000000";
 const NATIVE = {
   port: "tcpPort",
   opening: ENCODER.encode(`${HELLO}\n`),
@@ -58,6 +62,14 @@ const KINDS = {
     ...NATIVE,
     opening: ENCODER.encode("HELLO 1 n\n"),
     requests: (id, client) => [`TRY greedy/${client}/${id} 10000 n`, `OFF greedy/${client}/${id} n`],
+  },
+  /** Asks for long names that are no text, in the gob of the original distrilock: each answer repeats one. */
+  gob: {
+    port: "tcpPort",
+    opening: Uint8Array.fromHex(GOB_REQUEST_TYPE),
+    requests: () => [`fe0fabff820201010101fe0fa0${"ff".repeat(4_000)}00`],
+    encode: (requests) => Uint8Array.fromHex(requests.join("")),
+    mark: "invalid lock name",
   },
   websocket: {
     port: "httpPort",
@@ -90,9 +102,6 @@ const KINDS = {
 
 /** What greedy clients do. */
 export type GreedyKind = keyof typeof KINDS;
-
-/** All that greedy clients can do. */
-export const GREEDY_KINDS = Object.keys(KINDS) as readonly GreedyKind[];
 
 interface Order {
   readonly place: Pick<Place, "tcpPort" | "httpPort">;
