@@ -98,6 +98,11 @@ export interface Conversation {
   fail(fault: Fault, close: CloseCode): void;
   /** Called when the peer has not introduced itself for `afterMs`, or was silent for too long. */
   timeOut(afterMs: number): void;
+  /**
+   * Called when the peer has sent its last frame, and may still read. Returns what to wait for before
+   * {@link ended}, so that its requests are answered; absent: nothing.
+   */
+  lastAnswers?(): Promise<void> | undefined;
   /** Called exactly once, when the connection has ended: nothing can be sent any more. */
   ended(): void;
 }

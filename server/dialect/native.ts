@@ -61,6 +61,7 @@ export class NativeConversation implements Conversation, SessionListener {
   #kept: string[] | undefined;
   #keptLength = 0;
   #isOver = false;
+  #byeAnswered: Promise<void> | undefined;
 
   constructor(options: NativeOptions, wire: Wire) {
     this.heartbeatMs = this.askMs = options.heartbeatMs;
@@ -111,6 +112,10 @@ export class NativeConversation implements Conversation, SessionListener {
   timeOut(afterMs: number): void {
     const fault = this.#session ? `no word for ${afterMs} ms` : `no hello within ${afterMs} ms`;
     this.fail({ code: "TIMEOUT", message: `Cannot keep the connection: ${fault}` }, CLOSE.policy);
+  }
+
+  lastAnswers(): Promise<void> | undefined {
+    return this.#byeAnswered ?? this.#session?.lastAnswers();
   }
 
   ended(): void {
@@ -280,7 +285,7 @@ export class NativeConversation implements Conversation, SessionListener {
         const end = () => {
           this.#session = undefined;
           this.#isOver = true;
-          this.#answerEnd(id, session.end(), () => this.#wire.close(CLOSE.normal));
+          this.#byeAnswered = this.#answerEnd(id, session.end(), () => this.#wire.close(CLOSE.normal));
         };
         return this.#options.sessions.store.deferEnd?.(session.id, end) ? undefined : end();
       }
@@ -314,7 +319,7 @@ export class NativeConversation implements Conversation, SessionListener {
             `Cannot kick ${request.session}: there is no such session at this daemon`,
           );
         }
-        if (kicked !== this.#session) return this.#answerEnd(id, administrator.kick(request));
+        if (kicked !== this.#session) return void this.#answerEnd(id, administrator.kick(request));
         // Its connection ends with it.
         this.#send({ id, ok: true });
         return void administrator.kick(request);
@@ -333,14 +338,13 @@ export class NativeConversation implements Conversation, SessionListener {
   }
 
   /** Answers when a session has ended in the store, or why it has not, and then calls `done`. */
-  #answerEnd(id: number, ended: ReturnType<Session["end"]>, done = () => {}): void {
+  #answerEnd(id: number, ended: ReturnType<Session["end"]>, done = () => {}): Promise<void> | undefined {
     const answer = (fault: Fault | undefined) => {
       if (fault) this.#refuse(id, fault.code, fault.message);
       else this.#send({ id, ok: true });
       done();
     };
-    if (ended) void ended.then((fault) => this.#wire.answer(() => answer(fault)));
-    else answer(undefined);
+    return ended ? ended.then((fault) => this.#wire.answer(() => answer(fault))) : void answer(undefined);
   }
 
   #keep(frame: string): void {

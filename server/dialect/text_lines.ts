@@ -135,6 +135,10 @@ export class TextConversation implements Conversation, SessionListener {
     this.#endWith(NO_NONCE, { code: "TIMEOUT", message }, CLOSE.policy);
   }
 
+  lastAnswers(): Promise<void> | undefined {
+    return this.#session?.lastAnswers();
+  }
+
   ended(): void {
     this.#session?.end();
     this.#session = undefined;

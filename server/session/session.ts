@@ -326,6 +326,15 @@ export class Session implements Timed {
     this.#sessions.store.checkSession?.(this.id, this.#sessions.clock.now());
   }
 
+  /**
+   * Returns what to wait for before a session whose client sends no more is ended, see `Store.deferEnd`. One
+   * with a grace does not end then.
+   */
+  lastAnswers(): Promise<void> | undefined {
+    const { promise, resolve } = Promise.withResolvers<void>();
+    return this.graceMs === 0 && this.#sessions.store.deferEnd?.(this.id, resolve) ? promise : undefined;
+  }
+
   /** See `Store.backlogOf`. */
   get backlog(): Promise<void> | undefined {
     return this.#sessions.store.backlogOf?.(this.id);

@@ -103,7 +103,8 @@ class TcpConnection extends Connection implements Wire {
     try {
       connections.turn(() => connections.enter(this, connections.refusalFor(this.peer)));
       await this.#readToEnd();
-      // A peer that has closed only its side still receives the delayed answer.
+      // A peer that has closed only its side still receives the answers that take time.
+      await this.conversation.lastAnswers?.();
       await this.#pause?.over;
     } catch (error) {
       if (!isConnectionError(error)) connections.log.warn("tcp.failed", { error });

@@ -1552,7 +1552,7 @@ export class EtcdStore implements Store {
 
   deferEnd(id: SessionId, end: () => void): boolean {
     const session = this.#sessions.all.get(id);
-    if (!session || session.stage === "local") return false;
+    if (!session || (session.stage === "local" && session.unanswered.size === 0)) return false;
     const backlog = session.unanswered.size > 0
       ? session.backlog ??= Promise.withResolvers<void>()
       : undefined;

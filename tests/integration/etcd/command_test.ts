@@ -3,11 +3,12 @@
  *
  * @module
  */
-import { deepEqual, equal } from "node:assert/strict";
+import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { runCommand, startCommand } from "../../support/command.ts";
 import { locksOfVisitors, scrape, startDaemonProcess, temporaryDirectory } from "../../support/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../../support/etcd_cluster.ts";
 import { eventually, within } from "../../support/eventually.ts";
+import { overTcp } from "../../support/hostile_input.ts";
 
 Deno.test({
   name: "[P-18] a command without a grace is not ended while the cluster is well, however short its leases",
@@ -93,5 +94,36 @@ Deno.test({
     await command.feed("");
     const { code } = await within("the command ends", command.status);
     deepEqual([code, command.errors], [0, ""]);
+  },
+});
+
+Deno.test({
+  name:
+    "[P-13] requests that are piped to nc are answered, though it closes its side before etcd has answered",
+  ignore: NO_ETCD !== undefined,
+  async fn() {
+    await using cluster = await EtcdCluster.start({ members: 1 });
+    using directory = temporaryDirectory();
+    await using daemon = await startDaemonProcess(directory.path, ["--etcd", cluster.urls]);
+    const piped = async (...lines: string[]) => {
+      const text = await overTcp(daemon, [new TextEncoder().encode(`${lines.join("\n")}\n`)]);
+      return text.trimEnd().split("\n");
+    };
+    const answered = async (...requests: object[]) => {
+      const all = [{ op: "hello", version: 1 }, ...requests];
+      const answers = await piped(...all.map((request, at) => JSON.stringify({ id: at + 1, ...request })));
+      return answers.map((answer) => JSON.parse(answer)).filter((answer) => answer.ok).map(({ id }) => id);
+    };
+    const isFree = async (name: string) =>
+      (await runCommand(daemon.url, ["lock", name, "--", "true"])).code === 0;
+    ok(await isFree("x"));
+    const [who, acquire] = [{ op: "who", name: "x" }, { op: "acquire", name: "x" }];
+    deepEqual(await answered(who), [1, 2]);
+    deepEqual(await answered(who, { op: "bye" }), [1, 2, 3]);
+    deepEqual(await answered(acquire, { op: "release", lock: 2 }), [1, 2, 3]);
+    deepEqual(await answered(acquire, { op: "bye" }), [1, 2, 3]);
+    deepEqual(await answered(acquire), [1, 2]);
+    match((await piped("TRY y 60000 n1")).join(), /^GIVE n1 \d+$/);
+    ok(await isFree("x") && await isFree("y"));
   },
 });
