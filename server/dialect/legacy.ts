@@ -288,6 +288,9 @@ function refusalOutcome(refused: Effect & { readonly type: "refused" }): LegacyO
         )
         ? OUTCOME.otherSession
         : OUTCOME.otherProcess;
+    // Others use the name with slots, which this dialect does not know.
+    case "BAD_REQUEST":
+      return OUTCOME.otherSession;
     case "NOT_HELD":
       return OUTCOME.notFound;
     default:

@@ -11,7 +11,16 @@ import { shown } from "../../client/protocol/codec.ts";
 import { epochMsOf } from "../base/clock.ts";
 import { type HttpLock, type HttpLocks, isSameText } from "./locks.ts";
 import { badRequest, Refusal, retryAfter, STATUS_OF } from "./problem.ts";
-import { type Answer, callerOf, type HttpClient, type HttpRequest, json, TTL_MS_DEFAULT } from "./request.ts";
+import {
+  type Answer,
+  callerOf,
+  ESCAPES,
+  type HttpClient,
+  type HttpRequest,
+  json,
+  percentDecoded,
+  TTL_MS_DEFAULT,
+} from "./request.ts";
 import type { HttpParts, Routes } from "./routes.ts";
 
 /** Returns the handlers of `/getLock`, `/releaseLock`, `/getlock`, `/releaselock` and `/status`. */
@@ -29,7 +38,7 @@ export function dutchRoutes(parts: HttpParts, locks: HttpLocks): Routes {
       return answerText(() => dutch.release(request, { name, key }));
     },
     "GET /getlock": (request) => {
-      const query = new URLSearchParams(request.query);
+      const query = queryOf(request);
       const name = query.get("lockname") ?? "";
       const lifetime = query.get("lifetime") ?? undefined;
       const timeout = query.get("timeout");
@@ -39,7 +48,7 @@ export function dutchRoutes(parts: HttpParts, locks: HttpLocks): Routes {
       });
     },
     "DELETE /releaselock": (request) => {
-      const query = new URLSearchParams(request.query);
+      const query = queryOf(request);
       const [name, key] = [query.get("lockname") ?? "", query.get("token") ?? ""];
       return answerJson({ servername, lockname: name, lockreleased: false }, async () => {
         await dutch.release(request, { name, key });
@@ -51,16 +60,29 @@ export function dutchRoutes(parts: HttpParts, locks: HttpLocks): Routes {
   };
 }
 
-/** Answers in the old form: with the result, or with `false`. */
+const TEXT = { "content-type": "text/plain; charset=utf-8", "cache-control": "no-store" };
+
+/** Answers in the old form: with the result, or with `false`. Errors are left to {@link withoutKey}. */
 async function answerText(work: () => Promise<string>): Promise<Answer> {
-  const headers = { "content-type": "text/plain; charset=utf-8", "cache-control": "no-store" };
   try {
-    return { status: 200, headers, body: await work() };
+    return { status: 200, headers: TEXT, body: await work() };
   } catch (error) {
-    if (!(error instanceof Refusal)) throw error;
-    const status = error.error.code === "NOT_HELD" ? 200 : statusOf(error);
-    return { status, headers: { ...headers, ...retryAfter(status) }, body: "false" };
+    if (!(error instanceof Refusal) || (error.error.code !== "NOT_HELD" && statusOf(error) !== 200)) {
+      throw error;
+    }
+    return { status: 200, headers: TEXT, body: "false" };
   }
+}
+
+/** Gives any error at a path of the old form the body `false`, also one that no route has seen. */
+export function withoutKey(path: string, answer: Answer): Answer {
+  if (answer.status < 400 || !/^\/(get|release)Lock(\/|$)/.test(path)) return answer;
+  return { ...answer, headers: { ...answer.headers, ...TEXT }, body: "false" };
+}
+
+/** Returns the parameters of the query, decoded like the parts of a path. */
+function queryOf({ query }: HttpRequest): URLSearchParams {
+  return new URLSearchParams(query.replace(ESCAPES, (run) => encodeURIComponent(percentDecoded(run))));
 }
 
 /** Answers in the new form: `body` with the changes that the work returns, or with its error. */
@@ -125,6 +147,10 @@ class DutchLocks {
       signal: request.signal,
       onEnd,
       foundBy: null,
+    }).catch((error) => {
+      // The command is valid: others use the name with slots, which this dialect does not know.
+      const isSlotted = error instanceof Refusal && error.error.code === "BAD_REQUEST";
+      throw isSlotted ? new Refusal({ ...error.error, code: "BUSY" }) : error;
     });
     const key = this.#locks.keyOf(lock);
     if (!held.hasEnded) this.#held.set(name, { lock, key });

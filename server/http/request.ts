@@ -3,7 +3,7 @@
  *
  * @module
  */
-import { Buffer } from "node:buffer";
+import { Buffer, isUtf8 } from "node:buffer";
 import type { IncomingMessage, ServerResponse } from "node:http";
 import { isIPv4, isIPv6 } from "node:net";
 import { checkRequest, type Fields, isFields } from "../../client/protocol/codec.ts";
@@ -123,6 +123,26 @@ export class HttpRequest {
     if (!isFields(value)) throw badRequest("Cannot read the body: it is no JSON object");
     return value;
   }
+}
+
+/** Matches each run of percent-encoded bytes. */
+export const ESCAPES = /(?:%[0-9a-f]{2})+/gi;
+
+/**
+ * Decodes a part of a URL. Bytes that are not UTF-8 are Latin-1, as old programs send it; a `%` that begins
+ * no escape stays.
+ *
+ * ```ts
+ * import { equal } from "node:assert/strict";
+ *
+ * equal(percentDecoded("b%C3%BCro, b%FCro,%20100%"), "büro, büro, 100%");
+ * ```
+ */
+export function percentDecoded(text: string): string {
+  return text.replace(ESCAPES, (run) => {
+    const bytes = Buffer.from(run.replaceAll("%", ""), "hex");
+    return bytes.toString(isUtf8(bytes) ? "utf8" : "latin1");
+  });
 }
 
 const UTF_8 = new TextDecoder("utf-8", { fatal: true });

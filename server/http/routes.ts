@@ -25,6 +25,7 @@ import {
   callerOf,
   type HttpRequest,
   json,
+  percentDecoded,
   readRest,
   readRestAcquire,
   readRestWait,
@@ -120,14 +121,7 @@ function decodeParams(places: Places, values: readonly string[]): Record<string,
   const params: Record<string, string> = {};
   for (const name in places) {
     const text = values[places[name] as number];
-    if (text === undefined) continue;
-    try {
-      params[name] = decodeURIComponent(text);
-    } catch (error) {
-      if (!(error instanceof URIError)) throw error;
-      // The text is not UTF-8. No name has a `%`, so the route will refuse it.
-      params[name] = text;
-    }
+    if (text !== undefined) params[name] = percentDecoded(text);
   }
   return params;
 }

@@ -28,6 +28,7 @@ import {
 } from "../transport/port.ts";
 import { type Client, type Connections, type HttpConnection, httpShare } from "../transport/connections.ts";
 import { acceptWebSocket, upgradeFault } from "../transport/websocket.ts";
+import { withoutKey } from "./double_dutch.ts";
 import { problemAnswer } from "./problem.ts";
 import {
   accessFor,
@@ -255,7 +256,7 @@ export class HttpServer {
       const isAbandoned = request.signal.aborted && request.method === "GET" && !isVital;
       return isAbandoned ? { status: 204, headers: {} } : this.#route(request, connection);
     });
-    return await this.#afterPause(answer);
+    return await this.#afterPause(withoutKey(request.path, answer));
   }
 
   /**

@@ -131,3 +131,42 @@ testDutch("[D-9] what a page of another site makes a browser ask takes no lock",
   const own = { "sec-fetch-site": "none", "sec-fetch-mode": "navigate" };
   equal((await peer.ask("GET /getLock/a", { headers: own })).status, 200);
 });
+
+testDutch("[D-1] no error of the old form could be taken for a key", async (peer) => {
+  const asked = [
+    ["GET /getLock", 404],
+    ["GET /getLock//60", 404],
+    ["GET /getLock/a/b/60", 404],
+    ["GET /releaseLock/a", 404],
+    ["POST /getLock/a", 405],
+    ["GET /getLock/a", 403, { origin: "https://evil.example" }],
+  ] as const;
+  for (const [line, status, headers = {}] of asked) {
+    const answer = await peer.ask(line, { headers });
+    deepEqual([answer.status, answer.body], [status, "false"], line);
+  }
+});
+
+testDutch("[D-4] a name that others use with slots is not had, which is no error", async (peer) => {
+  await peer.acquire({ name: "a", slots: 2 });
+  const [old, current] = [await peer.ask("GET /getLock/a"), await peer.ask("GET /getlock?lockname=a")];
+  deepEqual([old.status, old.body], [200, "false"]);
+  deepEqual([current.status, current.body.lockacquired, current.body.error], [200, false, undefined]);
+});
+
+testDutch("[D-10] a text is one lock in both forms, in UTF-8 and in Latin-1", async (peer) => {
+  const texts = [["büro", "b%FCro", "b%C3%BCro"], ["bäro", "b%E4ro"], [
+    "a 1%",
+    "a%201%",
+    "a%201%25",
+  ]] as const;
+  for (const [text, ...spellings] of texts) {
+    const { body } = await peer.ask(`GET /getlock?lockname=${spellings[0]}`);
+    deepEqual([body.lockname, body.lockacquired], [text, true]);
+    for (const spelling of spellings) {
+      equal((await peer.ask(`GET /getLock/${spelling}`)).body, "false", spelling);
+    }
+    equal((await peer.ask(`GET /releaseLock/${spellings[0]}/${body.sessiontoken}`)).body, "released");
+    await peer.ask(`GET /getLock/${spellings[0]}`);
+  }
+});

@@ -53,7 +53,7 @@ const BAD: readonly [line: string, options: RestOptions, names: RegExp][] = [
   ["GET /v1/names?name=a", {}, /field name/],
   ["GET /v1/names?prefix=%20", {}, /field prefix/],
   ["GET /v1/names/a%20b", {}, /field name/],
-  ["GET /v1/names/%FF", {}, /%FF/],
+  ["GET /v1/names/%FF", {}, /field name: "ÿ"/],
   ["GET /v1/names/a?x=1", {}, /field x/],
   ["GET /v1/status?key=secret", {}, /field key/],
   ["POST /v1/locks?key=secret", { body: { name: "a" } }, /field key/],
