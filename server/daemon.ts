@@ -155,6 +155,7 @@ export class Daemon {
       limits,
       log: throttled,
       turn: (work) => this.#connections.turn(work),
+      unsentWeight: () => this.#connections.unsentWeight,
       serve: (client, work, afterMs) => this.#connections.serve(client, work, afterMs),
       operation: this.#operation(),
       apiKey: config.apiKey,

@@ -15,7 +15,7 @@ import type { Session, SessionListener } from "../session/session.ts";
 import type { WatchEffect, WatchEvent, WatchResync } from "../session/watches.ts";
 import type { Effect } from "../store/store.ts";
 import { Refusal } from "./problem.ts";
-import { type Answer, type HttpClient, type HttpRequest, readRest } from "./request.ts";
+import { type Answer, type HttpClient, type HttpRequest, readRest, type StreamBody } from "./request.ts";
 import type { HttpParts } from "./routes.ts";
 
 export class EventStreams {
@@ -166,15 +166,15 @@ class EventStream implements SessionListener {
   }
 
   get unsentBytes(): number {
-    return this.#reader?.unsentBytes ?? 0;
+    return (this.#reader?.unsentBytes ?? 0) * this.#parts.unsentWeight();
   }
 
   /** Returns the body of an answer. The stream counts as read from now on. */
-  body(from: Position): (outgoing: ServerResponse) => void {
+  body(from: Position): StreamBody {
     this.#comingReaders++;
-    return (outgoing) => {
+    return (outgoing, setUnsent) => {
       this.#comingReaders--;
-      this.#tell(outgoing, from);
+      this.#tell(new Reader(outgoing, setUnsent), from);
     };
   }
 
@@ -182,7 +182,8 @@ class EventStream implements SessionListener {
    * Sends a reader all events after `seq`, past and future; only future ones when undefined. A previous
    * reader is disconnected. `access` is that of the reader, which may have another access key by now.
    */
-  #tell(outgoing: ServerResponse, { access, seq }: Position): void {
+  #tell(reader: Reader, { access, seq }: Position): void {
+    const { outgoing } = reader;
     // It has ended since it was asked for. The client asks again.
     if (!this.#session) return void outgoing.end();
     // No limit would count what waits for it, however often the stream is resumed.
@@ -195,7 +196,7 @@ class EventStream implements SessionListener {
       this.#session.access = access;
       sessions.watches.tellAll(this.#session.id);
     });
-    const reader = this.#reader = new Reader(outgoing);
+    this.#reader = reader;
     outgoing.on("close", () => this.#detach(reader));
     // The client may have disconnected before.
     if (outgoing.destroyed) return this.#detach(reader);
@@ -207,7 +208,7 @@ class EventStream implements SessionListener {
     const isKnown = seq <= this.#lastSeq && seq + 1 >= firstSeq;
     if (!isKnown) return this.#writeEvent({ type: "resync", seq: this.#lastSeq });
     for (const told of this.#memory) {
-      const isFull = reader.unsentBytes > this.#parts.limits.outputBytesMax;
+      const isFull = this.unsentBytes > this.#parts.limits.outputBytesMax;
       if (isFull) return this.#writeEvent({ type: "resync", seq: this.#lastSeq });
       const mayRead = told.type === "resync" || access.allows("read", told.happening.name);
       if (told.seq > seq && mayRead) this.#writeEvent(told);
@@ -282,8 +283,10 @@ class Reader {
   idleBeats = 0;
   #backlog: string[] = [];
   #backlogBytes = 0;
+  readonly #reportUnsent: () => void;
 
-  constructor(readonly outgoing: ServerResponse) {
+  constructor(readonly outgoing: ServerResponse, setUnsent: (bytes: number) => void) {
+    this.#reportUnsent = () => setUnsent(outgoing.destroyed ? 0 : this.unsentBytes);
     outgoing.on("drain", () => {
       this.idleBeats = 0;
       const backlog = this.#backlog;
@@ -298,9 +301,11 @@ class Reader {
   }
 
   write(text: string): void {
-    if (!this.outgoing.writableNeedDrain) return void this.outgoing.write(text);
-    this.#backlog.push(text);
-    this.#backlogBytes += Buffer.byteLength(text);
+    if (this.outgoing.writableNeedDrain) {
+      this.#backlog.push(text);
+      this.#backlogBytes += Buffer.byteLength(text);
+    } else this.outgoing.write(text, this.#reportUnsent);
+    this.#reportUnsent();
   }
 
   end(): void {

@@ -23,9 +23,11 @@ import { badRequest, Refusal } from "./problem.ts";
 export interface Answer {
   readonly status: number;
   readonly headers: Readonly<Record<string, string>>;
-  /** A text, or a function that writes the body step by step. */
-  readonly body?: string | ((outgoing: ServerResponse) => void);
+  readonly body?: string | StreamBody;
 }
+
+/** Writes a body step by step, and reports how many bytes of it wait to be sent. */
+export type StreamBody = (outgoing: ServerResponse, setUnsent: (bytes: number) => void) => void;
 
 export function json(body: object, status = 200, headers: Answer["headers"] = {}): Answer {
   return {
@@ -48,7 +50,10 @@ export class HttpRequest {
   access: Access | Unauthenticated | undefined;
   /** The access of the client, from {@link callerOf} on: below `/v1/` before the route is called. */
   caller!: Access;
-  /** Does work in the share of the time that the request counts for; set before its route is called. */
+  /**
+   * Does work in the share of the time that the request counts for; set before its route is called. May
+   * reject with a {@link Refusal} when the client has left.
+   */
   inShare!: <T>(work: () => T | Promise<T>) => Promise<T>;
   /** Called when the answer did not reach the client. */
   onUnsent: (() => void) | undefined;

@@ -42,6 +42,8 @@ export interface HttpParts extends HttpLocksParts {
   readonly operation: OperationParts;
   /** The API key that DoubleDutch clients must send; null: none. */
   readonly apiKey: string | null;
+  /** Returns for how many bytes each one counts that waits to be sent, see `Connections.unsentWeight`. */
+  readonly unsentWeight: () => number;
   /** Returns a text that was never used and cannot be guessed. */
   readonly newWord: () => string;
 }
@@ -282,6 +284,7 @@ async function convert(
   const converted = session.ask("converted", { ...command, wait });
   const conversion = session.lastRequest;
   const withdraw = () => session.cancel(conversion);
+  if (request.signal.aborted) withdraw();
   request.signal.addEventListener("abort", withdraw);
   try {
     const { mode, token } = await converted;

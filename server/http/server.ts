@@ -15,6 +15,7 @@ import type { Socket } from "node:net";
 import type { SecureContext } from "node:tls";
 import { WAIT_MS_MAX } from "../../client/protocol/limits.ts";
 import type { Log } from "../base/log.ts";
+import { Shares } from "../base/shares.ts";
 import type { Converse, Dialects } from "../dialect/conversation.ts";
 import { accessOf, type Gate, isAccess } from "../session/access.ts";
 import {
@@ -29,7 +30,7 @@ import {
 import { type Client, type Connections, type HttpConnection, httpShare } from "../transport/connections.ts";
 import { acceptWebSocket, upgradeFault } from "../transport/websocket.ts";
 import { withoutKey } from "./double_dutch.ts";
-import { problemAnswer } from "./problem.ts";
+import { problemAnswer, Refusal } from "./problem.ts";
 import {
   accessFor,
   type Answer,
@@ -54,6 +55,8 @@ const UNPARSED_BYTES_MAX = 4 * PIPELINED_BYTES_MAX;
 const PARSED_BYTES_MAX = 4_096;
 /** Headers of a request, at most: each takes longer than the one before it, 1,000 take 4 ms. */
 const HEADERS_MAX = 100;
+/** Requests that wait for their turn although their clients have left, at most: each may have 80 KB. */
+const ABANDONED_MAX = 256;
 const HEAD_END = Buffer.from("\r\n\r\n");
 const NOTHING = Buffer.alloc(0);
 
@@ -91,6 +94,7 @@ export class HttpServer {
   readonly #connections = new Set<Connection>();
   /** The connection of a socket, or of the TLS stream on it. Two may have one remote address and port. */
   readonly #bySocket = new WeakMap<Socket, Connection>();
+  readonly #abandoned = new Shares("abandoned requests", ABANDONED_MAX);
 
   /** Throws for invalid credentials. It accepts connections from {@link listen} on. */
   constructor(options: HttpServerOptions) {
@@ -225,12 +229,14 @@ export class HttpServer {
       // A turn also makes room for the answer.
       connections.turn(() => connections.commit());
       const more = request instanceof HttpRequest ? pages.corsHeaders(request.headers) : {};
+      const caller = request instanceof HttpRequest ? request.caller : undefined;
+      const setUnsent = (bytes: number) => connections.setUnsent(connection, bytes, caller?.account);
+      const { body = "" } = answer;
       // A stream may begin with many events.
-      if (typeof answer.body !== "function") send(answer, outgoing, more);
-      else await this.#inShare(connection, () => send(answer, outgoing, more));
-      if (typeof answer.body !== "function" && !outgoing.destroyed) {
-        const caller = request instanceof HttpRequest ? request.caller : undefined;
-        connections.setUnsent(connection, answer.body?.length ?? 0, caller?.account);
+      if (typeof body !== "function") send(answer, outgoing, { more });
+      else await this.#inShare(connection, () => send(answer, outgoing, { more, setUnsent }));
+      if (typeof body !== "function" && !outgoing.destroyed) {
+        setUnsent(body.length);
         // A peer that does not read its answer can be closed to make room, and is closed in the end.
         connections.setIdle(connection);
         connection.cutIn(requestTimeoutMs);
@@ -248,15 +254,36 @@ export class HttpServer {
     const { peer } = connection;
     // Who sends no access key may still ask whether the daemon is well.
     const access = request.headers.has("authorization") ? accessFor(request, this.#options.gate) : undefined;
-    const isVital = VITAL_PATHS.test(request.path) && request.path !== "/metrics";
     const account = access && isAccess(access) ? access.account : peer;
-    request.inShare = (work) => this.#inShare(httpShare(account, { isVital }), work);
-    const answer = await request.inShare(() => {
-      // Else clients that give up and ask again would make the line ever longer.
-      const isAbandoned = request.signal.aborted && request.method === "GET" && !isVital;
-      return isAbandoned ? { status: 204, headers: {} } : this.#route(request, connection);
+    request.inShare = (work) => this.#workFor(request, account, work);
+    const answer = await request.inShare(() => this.#route(request, connection)).catch((error) => {
+      if (!(error instanceof Refusal)) throw error;
+      return problemAnswer(error.error);
     });
     return await this.#afterPause(withoutKey(request.path, answer));
+  }
+
+  /**
+   * Does work for a request in the share of an account. Rejects with a {@link Refusal} when its client has
+   * left before its turn. Some releases and renewals are carried out even then: a program may end with one.
+   */
+  async #workFor<T>(request: HttpRequest, account: string, work: () => T | Promise<T>): Promise<T> {
+    const { method, path, signal } = request;
+    const { scheduler } = this.#options.connections;
+    // A conversion waits among the other work in any case.
+    const isVital = VITAL_PATHS.test(path) && !/^\/metrics$|\/convert$/.test(path);
+    const share = httpShare(account, { isVital });
+    let result: Promise<T> | undefined;
+    await scheduler.run(share, () => result = Promise.try(work), { signal });
+    if (result) return await result;
+    if ((!isVital && method !== "UNLOCK") || this.#abandoned.refusal(account)) {
+      throw new Refusal({ code: "CANCELLED", message: "Cannot answer: the client has left" });
+    }
+    this.#abandoned.add(account, 1);
+    return await this.#inShare(share, () => {
+      this.#abandoned.add(account, -1);
+      return work();
+    });
   }
 
   /**
@@ -375,7 +402,7 @@ export class HttpServer {
         socket.off("end", onEnd);
         socket.pause();
         if (first[0] === TLS_HANDSHAKE) {
-          await this.#options.connections.timeForTls(socket.remoteAddress ?? "");
+          await this.#options.connections.timeForTls(socket.remoteAddress ?? "", socket);
           if (socket.destroyed) return;
           socket.unshift(first);
           return this.#beginTls(socket);
@@ -569,15 +596,19 @@ function notUpgraded(): Answer {
   return problemAnswer({ code: "BAD_REQUEST", message }, { status: 426, headers: { upgrade: "websocket" } });
 }
 
+/** Sends an answer, with `more` headers. */
 function send(
   { status, headers, body = "" }: Answer,
   outgoing: ServerResponse,
-  more?: Answer["headers"],
+  { more, setUnsent = () => {} }: {
+    more?: Answer["headers"] | undefined;
+    setUnsent?: (bytes: number) => void;
+  } = {},
 ): void {
   if (typeof body === "function") {
     outgoing.writeHead(status, { ...headers, ...more });
     outgoing.flushHeaders();
-    return body(outgoing);
+    return body(outgoing, setUnsent);
   }
   const length = status === 204 || status === 304 ? {} : { "content-length": Buffer.byteLength(body) };
   outgoing.writeHead(status, { ...headers, ...more, ...length });

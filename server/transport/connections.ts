@@ -329,15 +329,23 @@ export class Connections {
 
   /** Runs a turn for a request of a peer, when it is scheduled; see {@link Scheduler.run}. */
   serve(client: Client, work: () => void, afterMs = 0): Promise<void> | undefined {
-    return this.scheduler.run(client, () => this.turn(work), afterMs);
+    return this.scheduler.run(client, () => this.turn(work), { afterMs });
   }
 
-  /** Resolves when there is time for the TLS handshake of a peer. Returns undefined when that is now. */
-  timeForTls(peer: string): Promise<void> | undefined {
+  /**
+   * Resolves when there is time for the TLS handshake of a peer, or when its socket has closed. Returns
+   * undefined when there is time now.
+   */
+  timeForTls(
+    peer: string,
+    socket: { once(event: "close", listener: () => void): void },
+  ): Promise<void> | undefined {
+    const closed = new AbortController();
+    socket.once("close", () => closed.abort());
     // A line of their own: thousands of them would keep the hello of one that is done waiting.
     const conversation = { introduced: false, account: `handshakes at ${peer}` };
     const stranger = { workedMs: 0, peer, conversation };
-    return this.scheduler.run(stranger, () => {}, TLS_MS);
+    return this.scheduler.run(stranger, () => {}, { afterMs: TLS_MS, signal: closed.signal });
   }
 
   turn(work: () => void): void {
@@ -567,8 +575,8 @@ export function httpShare(account: string, { isVital = false } = {}): Client {
 /** Work of one account that waits. */
 interface Line {
   /** That of clients with little work since the last look at the sockets, and that of all others. */
-  readonly first: (() => void)[];
-  readonly later: (() => void)[];
+  readonly first: Set<() => void>;
+  readonly later: Set<() => void>;
   /** How long it may work in its turn, in milliseconds; below zero when it took too long before. */
   creditMs: number;
 }
@@ -645,22 +653,35 @@ export class Scheduler {
 
   /**
    * Does work, at once or later. Returns a promise only when it is later, which resolves when it is done.
-   * `afterMs` is the time that the runtime takes for it afterwards.
+   * `afterMs` is the time that the runtime takes for it afterwards. Once `signal` is aborted, work does not
+   * wait: it is dropped, and the promise resolves. No limit counts what closed connections would leave here.
    */
-  run(client: Client, work: () => void, afterMs = 0): Promise<void> | undefined {
+  run(
+    client: Client,
+    work: () => void,
+    { afterMs = 0, signal }: { readonly afterMs?: number; readonly signal?: AbortSignal } = {},
+  ): Promise<void> | undefined {
     const now = this.#clock.running.now();
     if (now < this.#roundEndsMs && !this.#isWaitedFor) {
       this.#carryOut(client, work, now, afterMs);
       return undefined;
     }
+    if (signal?.aborted) return Promise.resolve();
     if (!this.#isWaitedFor) this.#rest();
     const { first, later } = this.#lineOf(client);
     const place = client.workedMs - this.#workedBeforeMs < shareOf(client) ? first : later;
     return new Promise((resolve) => {
-      place.push(() => {
-        this.#carryOut(client, work, this.#clock.running.now(), afterMs);
+      const leave = () => {
+        signal?.removeEventListener("abort", leave);
+        place.delete(piece);
         resolve();
-      });
+      };
+      const piece = () => {
+        this.#carryOut(client, work, this.#clock.running.now(), afterMs);
+        leave();
+      };
+      place.add(piece);
+      signal?.addEventListener("abort", leave);
     });
   }
 
@@ -693,7 +714,7 @@ export class Scheduler {
 
   #lineOf({ peer, conversation: { account = `strangers at ${peer}` } }: Client): Line {
     let line = this.#waiting.get(account);
-    if (!line) this.#waiting.set(account, line = { first: [], later: [], creditMs: 0 });
+    if (!line) this.#waiting.set(account, line = { first: new Set(), later: new Set(), creditMs: 0 });
     return line;
   }
 
@@ -749,7 +770,7 @@ export class Scheduler {
       this.#serve(line);
       // Behind all others: this loop comes to it again.
       this.#waiting.delete(account);
-      if (line.first.length + line.later.length > 0) this.#waiting.set(account, line);
+      if (line.first.size + line.later.size > 0) this.#waiting.set(account, line);
       if (this.#clock.running.now() >= this.#roundEndsMs) return;
     }
   }
@@ -760,12 +781,13 @@ export class Scheduler {
     line.creditMs += SHARE_MS;
     if (line.creditMs <= 0) return;
     const endMs = this.#workedMs + line.creditMs;
-    const hasCredit = () => this.#workedMs < endMs;
-    while (first.length > 0 && hasCredit()) first.shift()?.();
     // At least one client with much work is served, even if there are many others.
-    do {
-      later.shift()?.();
-    } while (later.length > 0 && hasCredit());
+    for (const pieces of [first, later]) {
+      for (const piece of pieces) {
+        piece();
+        if (this.#workedMs >= endMs) break;
+      }
+    }
     line.creditMs = endMs - this.#workedMs;
   }
 }

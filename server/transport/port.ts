@@ -82,9 +82,9 @@ export class Port {
         connection.setNoDelay(true);
         connection.setKeepAlive(true);
         const { hostname } = connection.remoteAddr;
-        const refuse = async (first: Uint8Array) => {
+        const refuse: Refuse = async (first, stream) => {
           if (first[0] === TLS_HANDSHAKE) {
-            await connections.timeForTls(hostname);
+            await connections.timeForTls(hostname, stream);
             return undefined;
           }
           connections.cameToWrongPort("tcp", { peer: hostname, speaks: "no TLS" });
@@ -334,7 +334,7 @@ export class TlsSocket implements Socket {
   }
 }
 
-type Refuse = (first: Uint8Array) => Promise<string | undefined>;
+type Refuse = (first: Uint8Array, stream: Duplex) => Promise<string | undefined>;
 
 /** A TCP connection as a stream of Node's API. */
 class ConnectionStream extends Duplex {
@@ -357,7 +357,7 @@ class ConnectionStream extends Duplex {
     const count = await this.#connection.read(this.#buffer);
     if (count === null) return null;
     const bytes = Buffer.from(this.#buffer.subarray(0, count));
-    const refusal = await this.#refuse?.(bytes);
+    const refusal = await this.#refuse?.(bytes, this);
     this.#refuse = undefined;
     if (refusal === undefined) return bytes;
     await this.#writeAll(Buffer.from(refusal));

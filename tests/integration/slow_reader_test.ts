@@ -13,6 +13,7 @@ import { openSockets, socketsBackTo } from "../support/descriptors.ts";
 import { eventually, within } from "../support/eventually.ts";
 import { connectRaw, TRANSPORTS } from "../support/raw_peer.ts";
 import { OPCODE, RawWebSocket, webSocketBytes } from "../support/raw_web_socket.ts";
+import { RestPeer } from "../support/rest_peer.ts";
 
 const ENCODER = new TextEncoder();
 const HELLO = '{"id":1,"op":"hello","version":1}';
@@ -90,10 +91,72 @@ Deno.test("[P-60] thousands of tiny frames that wait for their turn do not fill 
   ok(grownBy < 300_000_000, `${grownBy} bytes`);
 });
 
-/** A daemon that ends when its objects take more than 100 MB. */
-function startWithSmallHeap(directory: string): Promise<DaemonProcess> {
-  return startDaemonProcess(directory, [], { DENO_V8_FLAGS: "--max-old-space-size=100" });
+/** A daemon that ends when its objects take more than so many megabytes. */
+function startWithSmallHeap(directory: string, megabytes = 100): Promise<DaemonProcess> {
+  return startDaemonProcess(directory, [], { DENO_V8_FLAGS: `--max-old-space-size=${megabytes}` });
 }
+
+/** Sends a request, and resets its connection as soon as the daemon has read its head. */
+async function askAndLeave({ httpPort }: DaemonProcess, line: string, header: string): Promise<void> {
+  using socket = await Deno.connect({ port: httpPort });
+  const head = [`${line} HTTP/1.1`, "Host: localhost", "Expect: 100-continue", header, "", ""];
+  await writeAll(socket, ENCODER.encode(head.join("\r\n")));
+  await socket.read(new Uint8Array(1));
+}
+
+/** A header that takes much longer to understand than to read. */
+const SLOW_ACCEPT = ",".repeat(15_000);
+
+Deno.test("[I-11] requests whose clients leave before their turn do not fill the memory", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startWithSmallHeap(directory.path, 64);
+  let left = 4_000;
+  const askOn = async () => {
+    while (left-- > 0) await askAndLeave(daemon, "DELETE /v1/locks/a.1", `Accept: ${SLOW_ACCEPT}`);
+  };
+  await Promise.all(Array.from({ length: 50 }, askOn));
+  await new RestPeer(daemon).acquire({ name: "a" });
+});
+
+Deno.test("[H-23] a release over HTTP is carried out, though its client has left before its turn", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path);
+  const peer = new RestPeer(daemon);
+  const { lock, key } = await peer.acquire({ name: "a", ttl: 600_000 });
+  let answers = 0;
+  const before = Array.from({ length: 100 }, async () => {
+    await peer.ask("DELETE /v1/locks/a.1", { headers: { accept: SLOW_ACCEPT } });
+    answers++;
+  });
+  await eventually("the first of the others are answered", () => answers > 20);
+  await askAndLeave(daemon, `DELETE /v1/locks/${lock}`, `Distrilock-Key: ${key}`);
+  await Promise.all(before);
+  await peer.acquire({ name: "a", wait: 10_000 });
+});
+
+Deno.test("[P-60] [H-17] an event stream that is not read counts for unsentBytesMax", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path, ["--unsent-bytes-max", "1048576"]);
+  await using client = await connect(daemon.url, { name: LONG_TEXT, host: LONG_TEXT });
+  await Promise.all(
+    Array.from({ length: 500 }, () => client.acquire("long", { mode: "CR", reason: LONG_TEXT })),
+  );
+  const get = (path: string) => ENCODER.encode(`GET ${path} HTTP/1.1\r\nHost: localhost\r\n\r\n`);
+  using stream = await Deno.connect({ port: daemon.httpPort });
+  await writeAll(stream, get("/v1/events"));
+  await stream.read(new Uint8Array(1));
+  // 10 MB of events: more than the kernel keeps. Half of the limit waits then.
+  for (let count = 0; count < 3_000; count++) {
+    await (await client.acquire("a", { reason: LONG_TEXT })).release();
+  }
+  // An answer of 800 KB is below the limit, if it is alone.
+  using other = await Deno.connect({ port: daemon.httpPort });
+  for (let count = 0; count < 10; count++) await writeAll(other, get("/v1/names/long"));
+  await eventually("a cut", async () => {
+    await client.who("a");
+    return daemon.log.some(({ reason }) => reason === "its client has most of unsentBytesMax");
+  });
+});
 
 Deno.test("[P-60] thousands of tiny lines that wait for their turn do not fill the memory", async () => {
   using directory = temporaryDirectory();

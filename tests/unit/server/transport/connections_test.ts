@@ -415,13 +415,26 @@ Deno.test("[P-86] Scheduler leaves others their turn between pieces of work that
   const { scheduler, log, newClient, work } = setUpScheduler();
   const crowd = Array.from(
     { length: 100 },
-    () => scheduler.run(newClient(false), () => log.push("hello"), 2),
+    () => scheduler.run(newClient(false), () => log.push("hello"), { afterMs: 2 }),
   );
   ok(log.length < 5, "the others wait for a look at the sockets");
   await scheduler.run(newClient(true, "other"), work("other", 0.25));
   ok(log.length < 10, `${log.length} turns`);
   await Promise.all(crowd);
   equal(log.length, 101);
+  scheduler.close();
+});
+
+Deno.test("[I-11] Scheduler drops the work of a client that leaves before its turn", async () => {
+  const { scheduler, log, newClient, work } = setUpScheduler();
+  const left = new AbortController();
+  const run = () => scheduler.run(newClient(false), work("hello", 0.25), { afterMs: 2, signal: left.signal });
+  const crowd = Array.from({ length: 100 }, run);
+  const before = log.length;
+  left.abort();
+  await Promise.all([...crowd, run()]);
+  await scheduler.run(newClient(false), work("other", 0.25));
+  deepEqual(log.slice(before), ["other"]);
   scheduler.close();
 });
 
