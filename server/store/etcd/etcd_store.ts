@@ -947,9 +947,10 @@ export class EtcdStore implements Store {
 
   /**
    * Ends a conversion with a refusal. Resolves to false when it had succeeded, or its lock had ended,
-   * instead.
+   * instead; also when it is answered, for then it is being taken back already.
    */
   async #withdrawConversion(conversion: LocalConversion, refusal: Effect): Promise<boolean> {
+    if (conversion.reply.isGiven) return false;
     conversion.isLeaving = true;
     conversion.refusal = refusal;
     this.#setDue(conversion, this.#now + TRY_ANSWER_MS);
@@ -991,6 +992,8 @@ export class EtcdStore implements Store {
   async #lower(conversion: LocalConversion, converted: number | undefined): Promise<void> {
     const { lock, mode } = conversion;
     let lowering = conversion;
+    // A copy must not have a place among the deadlines.
+    this.#setDue(conversion, Infinity);
     if (converted !== undefined) {
       lowering = lock.conversion = { ...conversion, mode: lock.mode, isWaiting: false };
       lock.mode = mode;
@@ -1098,7 +1101,7 @@ export class EtcdStore implements Store {
       // Its time may have ended before etcd answered.
       if (!outcome || outcome.succeeded) return outcome !== undefined && lock.state === "held";
       // A conversion that waited may have been done since: then the lock has other keys.
-      if (lock.conversion) await this.#catchUp(lock.session.id);
+      if (lock.conversion?.reply.isGiven === false) await this.#catchUp(lock.session.id);
       this.#finishIfConverted(lock);
       if (lock.conversion?.reply.isGiven) await this.#takeConversionBack(lock.conversion);
       if (lock.place.created === created) return false;

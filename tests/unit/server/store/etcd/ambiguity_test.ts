@@ -223,6 +223,52 @@ Deno.test("[I-6] [I-15] EtcdStore renews and releases a lock whose weaker mode a
   }
 });
 
+/** Has etcd carry out a conversion of `a1` from PR to EX, and be silent until that is refused. */
+async function refuseDoneConversion(stage: FakeEtcdStage): Promise<void> {
+  await playOnStores(stage, "a 1 PR ttl 9000 -> +a1");
+  stage.etcd.fate = (transaction) => {
+    if (!stage.etcd.isDown) stage.etcd.transact(transaction);
+    stage.etcd.isDown = true;
+    return "fine";
+  };
+  stage.home("a").convert({ session: "a" as SessionId, request: 2, lock: 1, mode: "EX", waitMs: 0 }, 0);
+  await pass(stage, 1_000);
+  deepEqual(said(stage), ["refused a2 STORE_UNAVAILABLE"]);
+}
+
+for (const verb of ["cancelled", "drained"] as const) {
+  Deno.test(`[P-31] [I-6] EtcdStore takes a refused conversion back that is ${verb} meanwhile`, async () => {
+    await using stage = new FakeEtcdStage();
+    await refuseDoneConversion(stage);
+    const [a, session] = [stage.home("a"), "a" as SessionId];
+    if (verb === "cancelled") a.cancel(session, 3, 2, stage.nowMs);
+    else a.drain(stage.nowMs);
+    stage.etcd.fate = () => "fine";
+    stage.etcd.isDown = false;
+    await stage.settle();
+    deepEqual(said(stage), verb === "cancelled" ? ["cancelled a3"] : []);
+    await playOnStores(stage, "b 1 PR -> +b1\na off 1 -> =a1");
+  });
+}
+
+Deno.test("[I-6] EtcdStore renews a lock that got its weaker mode unanswered, just before etcd was full", async () => {
+  await using stage = new FakeEtcdStage();
+  await refuseDoneConversion(stage);
+  const isLowered = () => stage.etcd.keys("t/h/").join() !== strong;
+  const strong = stage.etcd.keys("t/h/").join();
+  stage.etcd.fate = ({ then }) => {
+    if (isLowered()) return "full";
+    return then.some((operation) => operation.do === "put" && operation.key.startsWith("t/h/"))
+      ? "answer-lost"
+      : "fine";
+  };
+  stage.etcd.isDown = false;
+  await eventually("it is lowered", isLowered);
+  stage.home("a").renew({ session: "a" as SessionId, request: 3, lock: 1 }, stage.nowMs);
+  await eventually("an answer", () => stage.effects.length > 0);
+  deepEqual(said(stage), ["renewed a3"]);
+});
+
 Deno.test("[P-38] [I-17] EtcdStore: a conversion that waits is over in time while etcd is silent, also when it was done in the last moment", async () => {
   for (const renews of [false, true]) {
     for (const isFree of [false, true]) {
