@@ -1,8 +1,8 @@
 /**
  * Random histories of sessions that move between daemons on an etcd in memory, with locks that end by
  * themselves while they are converted, renewed or moved, sessions that their daemon lets go, transactions
- * that are lost or late, watches that fall behind or miss a compacted part, and an etcd that is silent for a
- * while. One seed is one history, as far as the event loop repeats itself.
+ * that are lost or late, watches that fall behind or miss a compacted part, and an etcd that is silent or
+ * full for a while. One seed is one history, as far as the event loop repeats itself.
  *
  * @module
  */
@@ -37,6 +37,10 @@ class Player {
   readonly open = new Set<number>();
   /** The locks that it wants to convert, as they are until then, by the ids of the converts. */
   readonly converts = new Map<number, { readonly lock: number; readonly belief: Belief }>();
+  /** The requests that it has cancelled, whatever became of them. */
+  readonly cancelled = new Set<number>();
+  /** The id of its last convert. */
+  lastConvert = 0;
   lastId = 0;
   attempt = 0;
   isMoving = false;
@@ -67,8 +71,8 @@ export async function playHistory(seed: number, steps = 150): Promise<string[]> 
   }
   await stage.settle();
   etcd.lagMs = random(3) * 5;
-  etcd.fate = () => random(8) === 0 ? oneOf(random, FATES) : "fine";
   const all = [...players.values()];
+  etcd.fate = fatesOf(random, { players: all, fills: seed % 2 === 0 });
   const moves: Promise<void>[] = [];
   for (let step = 0; step < steps; step++) {
     const player = all[random(all.length)] as Player;
@@ -109,6 +113,26 @@ export async function playHistory(seed: number, steps = 150): Promise<string[]> 
   return [...wrong, ...await unanswered(stage, all)];
 }
 
+/** Decides what becomes of each transaction. `fills`: the database is full now and then. */
+function fatesOf(
+  random: Random,
+  { players, fills }: { readonly players: readonly Player[]; readonly fills: boolean },
+): () => Fate {
+  let isFull = false;
+  return () => {
+    // No session can move without room.
+    if (players.some(({ isMoving }) => isMoving) || random(60) === 0) isFull = false;
+    else if (isFull) return "full";
+    else if (fills && random(40) === 0) {
+      isFull = true;
+      return oneOf<Fate>(random, ["fills", "answer-lost"]);
+    }
+    const fate = random(8) === 0 ? oneOf(random, FATES) : "fine";
+    // Without room nothing can shut a late transaction out (docs/guarantees.md).
+    return fills && fate === "late" ? "request-lost" : fate;
+  };
+}
+
 /** Releases all locks, again and again: then every request has to be answered, and nothing may be left. */
 async function unanswered(stage: FakeEtcdStage, players: readonly Player[]): Promise<string[]> {
   const holders = () => players.filter(({ id, store }) => store.holdingsOf(id).locks.length > 0);
@@ -133,9 +157,14 @@ function act(player: Player, random: Random, now: number): void {
   const held = [...beliefs.keys()];
   const lock = held[random(Math.max(1, held.length))];
   const waitMs = oneOf(random, [0, 60, 200, Infinity]);
-  const what = lock === undefined ? 0 : random(6);
+  const what = lock === undefined ? 0 : random(7);
   player.open.add(request);
-  if (lock === undefined || what < 2) {
+  if (random(8) === 0) {
+    const target = oneOf(random, [player.lastConvert, request - 1 - random(3)]);
+    player.cancelled.add(target);
+    beliefs.delete(target);
+    store.cancel(session, request, target, now);
+  } else if (lock === undefined || what < 2) {
     const life = oneOf<Life>(random, [{}, {}, {}, { ttlMs: 100 }, { maxHoldMs: 150 }, {
       ttlMs: 120,
       maxHoldMs: 300,
@@ -147,10 +176,12 @@ function act(player: Player, random: Random, now: number): void {
     // Until it is answered, nobody can say in which mode it is; so one conversion at a time.
     const belief = beliefs.get(lock) as Belief;
     beliefs.set(lock, { ...belief, mode: "NL" });
-    player.converts.set(request, { lock, belief });
+    player.converts.set(player.lastConvert = request, { lock, belief });
     store.convert({ session, request, lock, mode: oneOf(random, MODES), waitMs }, now);
   } else if (what <= 4) store.renew({ session, request, lock, ttlMs: undefined }, now);
-  else {
+  else if (what === 5) {
+    store[oneOf(random, ["verify", "setValue"] as const)]({ session, request, lock, value: "v" }, now);
+  } else {
     beliefs.delete(lock);
     if (random(2) === 0) store.release({ session, request, lock }, now);
     else store.cancel(session, request, lock, now);
@@ -206,7 +237,7 @@ function hear(
     "request" in effect && player.converts.get(effect.request) || {};
   if ("request" in effect) player.converts.delete(effect.request);
   if (effect.type === "lost") player.beliefs.delete(effect.lock);
-  else if (effect.type === "granted" && effect.fenced.length === 1) {
+  else if (effect.type === "granted" && effect.fenced.length === 1 && !player.cancelled.has(effect.request)) {
     believe(player, effect.request, { name: effect.fenced[0].name, mode: effect.mode }, { players, wrong });
   } else if (effect.type === "converted") {
     const belief = player.beliefs.get(effect.lock);
