@@ -70,7 +70,7 @@ export class NativeConversation implements Conversation, SessionListener {
   }
 
   get introduced(): boolean {
-    return this.#session !== undefined;
+    return this.#session !== undefined || this.#byeAnswered !== undefined;
   }
 
   get account(): string | undefined {

@@ -232,14 +232,20 @@ export class HttpServer {
       const caller = request instanceof HttpRequest ? request.caller : undefined;
       const setUnsent = (bytes: number) => connections.setUnsent(connection, bytes, caller?.account);
       const { body = "" } = answer;
-      // A stream may begin with many events.
-      if (typeof body !== "function") send(answer, outgoing, { more });
-      else await this.#inShare(connection, () => send(answer, outgoing, { more, setUnsent }));
-      if (typeof body !== "function" && !outgoing.destroyed) {
-        setUnsent(body.length);
-        // A peer that does not read its answer can be closed to make room, and is closed in the end.
+      // A peer that does not read its answer can be closed to make room, and is closed in the end.
+      const awaitReading = () => {
+        if (outgoing.destroyed) return;
         connections.setIdle(connection);
         connection.cutIn(requestTimeoutMs);
+      };
+      if (typeof body === "function") {
+        outgoing.once("prefinish", awaitReading);
+        // A stream may begin with many events.
+        await connection.inShare(() => send(answer, outgoing, { more, setUnsent }));
+      } else {
+        send(answer, outgoing, { more });
+        if (!outgoing.destroyed) setUnsent(body.length);
+        awaitReading();
       }
     } catch (error) {
       log.error("http.failed", { error });
@@ -264,8 +270,9 @@ export class HttpServer {
   }
 
   /**
-   * Does work for a request in the share of an account. Rejects with a {@link Refusal} when its client has
-   * left before its turn. Some releases and renewals are carried out even then: a program may end with one.
+   * Does work for a request in the share of an account. What follows an `await` is in none, so all that a
+   * peer can make expensive has to come through here again. Rejects with a {@link Refusal} when the client
+   * has left before its turn. Some releases and renewals are done even then: a program may end with one.
    */
   async #workFor<T>(request: HttpRequest, account: string, work: () => T | Promise<T>): Promise<T> {
     const { method, path, signal } = request;
@@ -280,19 +287,9 @@ export class HttpServer {
       throw new Refusal({ code: "CANCELLED", message: "Cannot answer: the client has left" });
     }
     this.#abandoned.add(account, 1);
-    return await this.#inShare(share, () => {
-      this.#abandoned.add(account, -1);
-      return work();
-    });
-  }
-
-  /**
-   * Does work in a client's share of the time. What follows an `await` is in none, so all that a peer can
-   * make expensive has to come through here again.
-   */
-  #inShare<T>(client: Client, work: () => T | Promise<T>): Promise<T> {
-    const { scheduler } = this.#options.connections;
-    return new Promise((resolve) => void scheduler.run(client, () => resolve(Promise.try(work))));
+    await scheduler.run(share, () => result = Promise.try(work));
+    this.#abandoned.add(account, -1);
+    return await result!;
   }
 
   /** Refuses a web page of another site; undefined when the request may be answered. */
@@ -339,7 +336,7 @@ export class HttpServer {
     // The parser has to return first.
     await connection.answered;
     socket.pause();
-    const refusal = await this.#inShare(connection, () => {
+    const refusal = await connection.inShare(() => {
       if (socket.destroyed) return undefined;
       if (!(request instanceof HttpRequest)) return request;
       return this.#becomeWebSocket(request, connection, { socket, early: first });
@@ -471,9 +468,12 @@ class Connection implements HttpConnection, Client {
   #resume = () => {};
   #parse = (_bytes: Uint8Array) => {};
   #deadline: ReturnType<typeof setTimeout> | undefined;
+  readonly #closed = new AbortController();
   readonly #connections: Connections;
 
   constructor(readonly socket: Socket, connections: Connections) {
+    // With a reason, since making the default one takes time.
+    socket.once("close", () => this.#closed.abort("closed"));
     this.peer = socket.remoteAddress ?? "";
     this.#connections = connections;
   }
@@ -502,6 +502,14 @@ class Connection implements HttpConnection, Client {
       socket.off("data", receive);
       this.#resume = () => {};
     };
+  }
+
+  /** Does work in its share of the time; at once when it has closed, for then there is little to do. */
+  async inShare<T>(work: () => T): Promise<T> {
+    let result: Promise<T> | undefined;
+    const { signal } = this.#closed;
+    await this.#connections.scheduler.run(this, () => result = Promise.try(work), { signal });
+    return await (result ?? work());
   }
 
   /** The first request was answered. */
@@ -538,7 +546,7 @@ class Connection implements HttpConnection, Client {
           this.#unread = isLast ? NOTHING : this.#unread.subarray(next.length);
           this.#parse(next);
         }
-      });
+      }, { signal: this.#closed.signal });
       if (parsed) await parsed;
     }
     this.#isParsing = false;

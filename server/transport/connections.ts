@@ -781,11 +781,13 @@ export class Scheduler {
     line.creditMs += SHARE_MS;
     if (line.creditMs <= 0) return;
     const endMs = this.#workedMs + line.creditMs;
-    // At least one client with much work is served, even if there are many others.
     for (const pieces of [first, later]) {
+      // Clients with much work get some time in any case. One piece would not do: those of connections that
+      // were cut take no time, and would pile up.
+      const untilMs = Math.max(endMs, this.#workedMs + (pieces === later ? STRANGER_SHARE_MS : 0));
       for (const piece of pieces) {
         piece();
-        if (this.#workedMs >= endMs) break;
+        if (this.#workedMs >= untilMs) break;
       }
     }
     line.creditMs = endMs - this.#workedMs;

@@ -134,6 +134,21 @@ Deno.test("[H-23] a release over HTTP is carried out, though its client has left
   await peer.acquire({ name: "a", wait: 10_000 });
 });
 
+function get(path: string): Uint8Array {
+  return ENCODER.encode(`GET ${path} HTTP/1.1\r\nHost: localhost\r\n\r\n`);
+}
+
+/** Opens an event stream that is not read, and causes 10 MB of events: more than the kernel keeps. */
+async function clogEvents({ httpPort }: DaemonProcess, client: Client): Promise<Disposable> {
+  const stream = await Deno.connect({ port: httpPort });
+  await writeAll(stream, get("/v1/events"));
+  await stream.read(new Uint8Array(1));
+  for (let count = 0; count < 3_000; count++) {
+    await (await client.acquire("a", { reason: LONG_TEXT })).release();
+  }
+  return stream;
+}
+
 Deno.test("[P-60] [H-17] an event stream that is not read counts for unsentBytesMax", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, ["--unsent-bytes-max", "1048576"]);
@@ -141,14 +156,8 @@ Deno.test("[P-60] [H-17] an event stream that is not read counts for unsentBytes
   await Promise.all(
     Array.from({ length: 500 }, () => client.acquire("long", { mode: "CR", reason: LONG_TEXT })),
   );
-  const get = (path: string) => ENCODER.encode(`GET ${path} HTTP/1.1\r\nHost: localhost\r\n\r\n`);
-  using stream = await Deno.connect({ port: daemon.httpPort });
-  await writeAll(stream, get("/v1/events"));
-  await stream.read(new Uint8Array(1));
-  // 10 MB of events: more than the kernel keeps. Half of the limit waits then.
-  for (let count = 0; count < 3_000; count++) {
-    await (await client.acquire("a", { reason: LONG_TEXT })).release();
-  }
+  // Half of the limit waits then.
+  using _stream = await clogEvents(daemon, client);
   // An answer of 800 KB is below the limit, if it is alone.
   using other = await Deno.connect({ port: daemon.httpPort });
   for (let count = 0; count < 10; count++) await writeAll(other, get("/v1/names/long"));
@@ -156,6 +165,18 @@ Deno.test("[P-60] [H-17] an event stream that is not read counts for unsentBytes
     await client.who("a");
     return daemon.log.some(({ reason }) => reason === "its client has most of unsentBytesMax");
   });
+});
+
+Deno.test("[H-17] a client that does not read the end of its event stream is cut", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path, ["--request-timeout", "1s"]);
+  await using client = await connect(daemon.url, { name: LONG_TEXT, host: LONG_TEXT });
+  const sockets = openSockets(daemon.pid);
+  using _stream = await clogEvents(daemon, client);
+  const sessions = await Array.fromAsync(client.administrator.sessions());
+  const { session } = sessions.find(({ transport }) => transport === "http")!;
+  await client.administrator.kick(session, "it does not read");
+  await socketsBackTo(sockets, daemon.pid);
 });
 
 Deno.test("[P-60] thousands of tiny lines that wait for their turn do not fill the memory", async () => {

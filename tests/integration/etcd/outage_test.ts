@@ -8,10 +8,12 @@ import { deepEqual, equal, ok, rejects } from "node:assert/strict";
 import { connect, type Lock, LockError } from "../../../client/mod.ts";
 import { ClusterStorm } from "../../support/cluster_storm.ts";
 import { runCommand } from "../../support/command.ts";
-import { startDaemonProcess, temporaryDirectory } from "../../support/daemon.ts";
+import { startDaemonProcess, startOnEtcd, temporaryDirectory } from "../../support/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../../support/etcd_cluster.ts";
 import { askGateway } from "../../support/etcd_operator.ts";
 import { eventually, within } from "../../support/eventually.ts";
+import { FakeEtcd } from "../../support/fake_etcd.ts";
+import { connectRaw } from "../../support/raw_peer.ts";
 import { RestPeer } from "../../support/rest_peer.ts";
 import { randomFrom } from "../../support/random.ts";
 import { pause } from "../../support/storm_players.ts";
@@ -216,6 +218,18 @@ Deno.test({
       await (await administrator.acquire(session, { wait: 15_000 })).release();
     }
   },
+});
+
+Deno.test("[P-12] a bye that waits for etcd is answered, also when the time for a hello ends meanwhile", async () => {
+  const etcd = new FakeEtcd();
+  await using daemon = await startOnEtcd({ etcd, flags: ["--hello-timeout", "2s"] });
+  await using peer = await connectRaw(daemon, "tcp");
+  await peer.ask({ id: 2, op: "acquire", name: "a" });
+  etcd.isDown = true;
+  const answer = peer.ask({ id: 3, op: "bye" });
+  await pause(2_000);
+  etcd.isDown = false;
+  deepEqual(await answer, { id: 3, ok: true });
 });
 
 async function eventuallyAcquire(acquire: () => Promise<Lock>): Promise<void> {

@@ -438,6 +438,17 @@ Deno.test("[I-11] Scheduler drops the work of a client that leaves before its tu
   scheduler.close();
 });
 
+Deno.test("[I-11] Scheduler lets no work of cut connections pile up behind that of new ones", async () => {
+  const { scheduler, log, newClient, work } = setUpScheduler();
+  const cut = Array.from({ length: 500 }, () => ({ ...newClient(false), workedMs: 1_000 }));
+  const come = () => scheduler.run(newClient(false), work("new", 0.25));
+  const crowd = Array.from({ length: 200 }, come);
+  await Promise.all(cut.map((client) => scheduler.run(client, () => log.push("cut"))));
+  ok(log.lastIndexOf("cut") - log.indexOf("cut") < 510, "they leave together");
+  await Promise.all(crowd);
+  scheduler.close();
+});
+
 Deno.test("Scheduler gives all who pipeline the same, and strangers a quarter of it", async () => {
   const stage = setUpScheduler();
   const { clock, scheduler, newClient } = stage;
