@@ -524,10 +524,10 @@ function prepareDirectory(config: Config, libc: Libc, log: Log, clock: Clock): v
       () => Deno.mkdirSync(directory, { recursive: true, mode: 0o700 }),
     );
   }
-  // These exist already; any other problem is found next.
+  // It may exist already; any other problem is found next.
   libc.makeDirectory(`${directory}/${PRIVATE_DIRECTORY}`);
-  libc.makeDirectory(`${directory}/${PRIVATE_DIRECTORY}/${ENDED}`);
   admitDirectory({ calls: libc, directory, limits, wallMs: clock.wallMs(), log, force });
+  libc.makeDirectory(`${directory}/${PRIVATE_DIRECTORY}/${ENDED}`);
 }
 
 /** Logs the failures of a directory. Clients are told which file is at fault, but not its path. */

@@ -15,6 +15,7 @@ import { SYSTEM_CLOCK } from "../base/clock.ts";
 import { type Limits, LimitsError, planDescriptors } from "../base/limits.ts";
 import type { Log } from "../base/log.ts";
 import { isOfSystem } from "../base/system_error.ts";
+import { ENDED } from "../store/directory/journal.ts";
 import { CLOCK_START_MS, ledgerClockMs } from "../store/directory/ledger.ts";
 import { PRIVATE_DIRECTORY } from "../store/directory/lock_files.ts";
 import { type Mount, mountOf, nfsFacts } from "../store/directory/nfs/mount.ts";
@@ -85,6 +86,8 @@ export function examineDirectory(options: ExaminationOptions): Finding[] {
   const fd = calls.openForReading(`${directory}/.`);
   if (fd < 0) return [cannotOpen(directory, -fd)];
   try {
+    const link = findLink(directory);
+    if (link) return [link];
     const trialPath = `${directory}/${PRIVATE_DIRECTORY}-trial-${crypto.randomUUID()}`;
     const facts = nfsFacts(calls, fd);
     // Done before any lock is tried: on a host that the server takes for another one, each call does harm.
@@ -121,6 +124,20 @@ function cannotOpen(directory: string, errno: number): Finding {
       ? `make it: mkdir -p ${directory}`
       : "give the user that the daemon runs as the right to read and write there",
   );
+}
+
+/** Finds a link in place of one of the daemon's folders: root would make and delete files where it leads. */
+function findLink(directory: string): Finding | undefined {
+  for (const folder of [PRIVATE_DIRECTORY, `${PRIVATE_DIRECTORY}/${ENDED}`]) {
+    try {
+      if (!Deno.lstatSync(`${directory}/${folder}`).isSymlink) continue;
+      return findings("directory").fail(`${folder} is a symbolic link`, "put a folder in its place");
+    } catch (error) {
+      // It is missing, or closed, which other checks find.
+      if (!isOfSystem(error)) throw error;
+    }
+  }
+  return undefined;
 }
 
 function judgeKernel(calls: ExaminationCalls, fd: number): Finding[] {
@@ -491,11 +508,13 @@ function judgeOwners(
     "other users can enter or read it: they may see names and values of locks, and keep locks from all",
     move ?? `chmod -R o-rwx ${place}`,
   );
+  // The slash follows a link to the directory. `-H` would also give away what links in it lead to.
+  const tree = `${place.slice(0, -1).replace(/\/+$/, "")}/'`;
   const give = isOutsider
     ? `add this user to group ${gid ?? 0}, also if it owns the directory: usermod -aG ${gid ?? 0} USER`
     : isForGroup
-    ? `chgrp -RH ${gid ?? 0} ${place} && chmod -R g+rwX ${place}`
-    : `chown -RH ${uid ?? 0}:${gid ?? 0} ${place}`;
+    ? `chgrp -R ${gid ?? 0} ${tree} && chmod -R g+rwX ${tree}`
+    : `chown -R ${uid ?? 0}:${gid ?? 0} ${tree}`;
   const [first] = closed;
   const forbidden = first === undefined ? undefined : owners[NEEDED.includes(first) ? "fail" : "warn"](
     `${closed.length} files cannot be opened by whom the directory is for, as ${first}: made by root, or another user`,

@@ -1,10 +1,10 @@
 // The doctor as people run it, and the daemon's own look before it serves, on the file systems of this
 // machine.
-import { deepEqual, equal, match, ok } from "node:assert/strict";
+import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { Libc } from "../../ffi/libc.ts";
 import type { Finding } from "../../server/doctor/finding.ts";
 import { connect } from "../../client/mod.ts";
-import { daemonPermissions, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
+import { daemonPermissions, startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 
 const MAIN = new URL("../../server/main.ts", import.meta.url).pathname;
 const SHARED_MEMORY = "/dev/shm";
@@ -155,7 +155,14 @@ Deno.test("root makes files for the user of the directory, and finds those that 
   Deno.writeTextFileSync(`${path}/old.lck`, "", { mode: 0o600 });
   using link = temporaryDirectory();
   Deno.symlinkSync(path, `${link.path}/locks`);
+  Deno.writeTextFileSync(`${link.path}/of-root`, "");
+  Deno.symlinkSync(`${link.path}/of-root`, `${path}/bait`);
   const { verdict, text } = await mend(`${link.path}/locks`, "owners");
+  equal(
+    Deno.statSync(`${link.path}/of-root`).uid,
+    0,
+    "the advice gives nothing away outside of the directory",
+  );
   deepEqual([verdict, text.includes("old.lck")], ["warn", true]);
   equal(Deno.statSync(`${path}/old.lck`).uid, NOBODY);
   Deno.writeTextFileSync(`${path}/.distrilock/journal-0-1-x`, "", { mode: 0o600 });
@@ -165,6 +172,20 @@ Deno.test("root makes files for the user of the directory, and finds those that 
     equal((await mend(path, "owners")).verdict, "fail", file);
   }
 });
+
+for (const folder of [".distrilock", ".distrilock/ended"]) {
+  Deno.test(`a daemon refuses a directory whose ${folder} is a link, and leaves its target alone`, async () => {
+    using directory = temporaryDirectory();
+    using target = temporaryDirectory();
+    Deno.mkdirSync(`${directory.path}/${folder}`, { recursive: true });
+    Deno.removeSync(`${directory.path}/${folder}`);
+    Deno.symlinkSync(target.path, `${directory.path}/${folder}`);
+    await rejects(async () => {
+      await using _daemon = await startDaemon(directory.path);
+    }, new RegExp(`${folder} is a symbolic link`));
+    deepEqual([...Deno.readDirSync(target.path)], []);
+  });
+}
 
 Deno.test("doctor works under the daemon's permissions, and says what it cannot look at", async () => {
   using directory = temporaryDirectory();

@@ -486,11 +486,11 @@ export class Journals implements SessionJournals {
     const directory = `${this.#directory}/${ENDED}`;
     try {
       Deno.mkdirSync(directory, { recursive: true });
-      const ended = [...Deno.readDirSync(directory)].map(({ name }) => `${directory}/${name}`);
-      const begun = [...Deno.readDirSync(this.#directory)].map(({ name }) => `${this.#directory}/${name}`);
-      for (
-        const path of [...begun.filter((path) => path.endsWith(NEW)), ...ended].slice(0, ENDED_LOOKS_MAX)
-      ) {
+      // Only names of ours: while root works here, the directory's owner can link a folder to any other.
+      const filesIn = (folder: string, ours: RegExp) =>
+        [...Deno.readDirSync(folder)].flatMap(({ name }) => ours.test(name) ? [`${folder}/${name}`] : []);
+      const left = [...filesIn(this.#directory, /^journal-.+\.new$/), ...filesIn(directory, /^\d+-\d+$/)];
+      for (const path of left.slice(0, ENDED_LOOKS_MAX)) {
         const { mtime } = Deno.statSync(path);
         const isOld = mtime !== null && this.#clock.wallMs() - mtime.getTime() > ENDED_MS;
         if (isOld) this.#calls.unlink(path);

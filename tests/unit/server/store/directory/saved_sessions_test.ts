@@ -348,12 +348,14 @@ Deno.test("a daemon that waits for another one at a journal in vain says of no s
   equal(other.verified(1, "g"), token);
 });
 
-Deno.test("what stays of old journals is deleted at a start, when it is a week old", () => {
+Deno.test("what stays of old journals is deleted at a start, when it is a week old, and nothing else", () => {
   using bench = new StoreBench();
   bench.daemon({ saves: true });
-  const left = ["journal-1-2-x.new", "ended/1-2"].map((name) => bench.path(`${PRIVATE_DIRECTORY}/${name}`));
+  const left = ["journal-1-2-x.new", "ended/1-2", "other.new", "ended/other"].map((name) =>
+    bench.path(`${PRIVATE_DIRECTORY}/${name}`)
+  );
   const days = (count: number) => new Date(BENCH_START_MS - count * 86_400_000);
-  for (const [age, stay] of [[6, 2], [8, 0]] as const) {
+  for (const [age, stay] of [[6, 4], [8, 2]] as const) {
     for (const path of left) {
       Deno.writeTextFileSync(path, "");
       Deno.utimeSync(path, days(age), days(age));
