@@ -1143,17 +1143,21 @@ export class EtcdStore implements Store {
     if (!lock) return this.#emit(notHeld(command, what));
     const reply = this.#owe(command, what, { waitMs, lock: command.lock, isConvert });
     void this.#queue(lock, async () => {
-      if (reply.isGiven && !isVital) return;
       try {
-        if (needsMode && lock.toldMode !== lock.mode) await this.#convert(lock.conversion!);
+        if (needsMode && !reply.isGiven && lock.toldMode !== lock.mode) await this.#convert(lock.conversion!);
+        if (reply.isGiven && !isVital) return;
         if (lock.state !== "held") return this.#give(reply, notHeld(command, what));
         await work(lock, reply);
       } catch (error) {
         if (!(error instanceof EtcdFault)) throw error;
         const refusal = unavailable(command, what, error);
-        // An earlier copy may have been carried out.
-        if (lock.conversion?.reply === reply) await this.#takeConversionBack(lock.conversion, refusal);
-        else this.#give(reply, refusal);
+        const { conversion, mode } = lock;
+        if (conversion?.reply !== reply) return this.#give(reply, refusal);
+        // An earlier copy may have been carried out, or still be: a client must not rely on a stronger mode.
+        if (error.ambiguous && covers(mode, conversion.mode)) {
+          this.#giveConverted(lock, reply, conversion.mode);
+        }
+        await this.#takeConversionBack(conversion, refusal);
       }
     }, { isOrdered });
   }

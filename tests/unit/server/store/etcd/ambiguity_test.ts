@@ -269,6 +269,39 @@ Deno.test("[I-6] EtcdStore renews a lock that got its weaker mode unanswered, ju
   deepEqual(said(stage), ["renewed a3"]);
 });
 
+Deno.test("[P-38] [I-1] EtcdStore keeps the mode of a lock whose convert is cancelled while an earlier one is made good", async () => {
+  await using stage = new FakeEtcdStage();
+  await refuseDoneConversion(stage);
+  const [a, session] = [stage.home("a"), "a" as SessionId];
+  stage.etcd.fate = () => "full";
+  stage.etcd.isDown = false;
+  a.verify({ session, request: 3, lock: 1 }, stage.nowMs);
+  await eventually("it waits for room", () => said(stage).length > 0);
+  let isCancelled = false;
+  stage.etcd.fate = () => {
+    if (!isCancelled) a.cancel(session, 5, 4, stage.nowMs);
+    isCancelled = true;
+    return "fine";
+  };
+  a.convert({ session, request: 4, lock: 1, mode: "NL", waitMs: 0 }, stage.nowMs);
+  await stage.settle();
+  deepEqual(said(stage), ["cancelled a5", "refused a4 CANCELLED"]);
+  await playOnStores(stage, "b 1 EX wait 0 -> -b1 BUSY");
+});
+
+Deno.test("[P-38] [I-1] EtcdStore does not refuse a weaker mode that a late transaction may still give a lock", async () => {
+  await using stage = new FakeEtcdStage();
+  await playOnStores(stage, "a 1 EX -> +a1");
+  let sent = 0;
+  stage.etcd.fate = () => sent++ === 0 ? "late" : "full";
+  stage.home("a").convert({ session: "a" as SessionId, request: 2, lock: 1, mode: "PR", waitMs: 0 }, 0);
+  await eventually("an answer", () => stage.effects.length > 0);
+  deepEqual(said(stage), ["converted a2"]);
+  stage.etcd.fate = () => "fine";
+  stage.etcd.deliver();
+  await playOnStores(stage, "b 1 PR -> +b1\na off 1 -> =a1\nb off 1 -> =b1\nb 2 EX -> +b2");
+});
+
 Deno.test("[P-38] [I-17] EtcdStore: a conversion that waits is over in time while etcd is silent, also when it was done in the last moment", async () => {
   for (const renews of [false, true]) {
     for (const isFree of [false, true]) {
