@@ -109,7 +109,7 @@ export async function playHistory(seed: number, steps = 150): Promise<string[]> 
     await stage.settle();
     await turnsPass(20);
   }
-  wrong.push(...differences(stage, all));
+  wrong.push(...differences(stage, all), ...all.flatMap(errorsOf));
   return [...wrong, ...await unanswered(stage, all)];
 }
 
@@ -262,6 +262,15 @@ function believe(
       wrong.push(`${player.id}${lock} in ${belief.mode} beside ${other.id}${id} in ${mode}`);
     }
   }
+}
+
+/** Each lock that is not being converted has to have the mode that its client was told. */
+function errorsOf({ id, store, beliefs, converts }: Player): string[] {
+  return [...beliefs].flatMap(([lock, { mode }]) => {
+    const held = store.holdingOf(id, lock)?.mode;
+    const isConverted = converts.values().some((convert) => convert.lock === lock);
+    return isConverted || held === mode ? [] : [`${id}.${lock} is believed in ${mode}, and held in ${held}`];
+  });
 }
 
 /** What etcd has of locks and waits has to be what the daemons of their sessions say, and nothing else. */
