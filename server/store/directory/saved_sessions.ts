@@ -66,9 +66,9 @@ export function secretOf(calls: FileCalls, directory: string): Uint8Array {
 
 function readSecret(path: string): Uint8Array | undefined {
   try {
-    const secret = Deno.readFileSync(path);
-    if (secret.length === SECRET_BYTES) return secret;
-    // Somebody has cut it: with a part of it keys could be guessed.
+    const { isFile, size } = Deno.lstatSync(path);
+    if (isFile && size === SECRET_BYTES) return Deno.readFileSync(path);
+    // With a part of it keys could be guessed. A link could lead root to any file.
     Deno.removeSync(path);
   } catch (error) {
     if (!(error instanceof Deno.errors.NotFound)) throw error;

@@ -1338,6 +1338,16 @@ Deno.test("a secret that was not written whole is replaced", () => {
   deepEqual(secretOf(bench.libc, bench.directory), secret);
 });
 
+Deno.test("a link in place of the secret is replaced, and what it leads to is not read", () => {
+  using bench = new StoreBench();
+  const [target, other] = [bench.path("of-root"), new Uint8Array(32).fill(7)];
+  Deno.writeFileSync(target, other);
+  Deno.symlinkSync(target, bench.path(`${PRIVATE_DIRECTORY}/secret`));
+  const secret = secretOf(bench.libc, bench.directory);
+  ok(secret.some((byte) => byte !== 7));
+  deepEqual([secretOf(bench.libc, bench.directory), Deno.readFileSync(target)], [secret, other]);
+});
+
 /** Passes on `most` calls, and then closes all files, as if the process was killed. */
 function mortal(calls: FileCalls, most: number): { readonly calls: FileCalls; readonly isDead: boolean } {
   const open = new Set<number>();
