@@ -872,6 +872,8 @@ export class EtcdStore implements Store {
     const isWeaker = covers(lock.mode, mode);
     const limit = waitMs === 0 ? undefined : this.#refuseWait(session, { names: [], count: 1, request });
     const isTry = waitMs === 0 || limit !== undefined || isWeaker;
+    // Of PR and CW neither is weaker: no answer is safe while a late copy may be carried out.
+    const needsRoom = !isWeaker && !covers(mode, lock.mode);
     const outcome = await this.#sessions.decide(session, (guard, isRepeated) => {
       // The task that ended the lock has also handled the conversion.
       if (isRepeated && lock.state === "ended") return undefined;
@@ -893,7 +895,7 @@ export class EtcdStore implements Store {
           waitMs: waitMs === Infinity ? undefined : Math.max(0, waitEndsMs - now),
         },
       });
-    }, { fences: true });
+    }, { fences: true, needsRoom });
     // A conversion that was refused meanwhile is taken back.
     if (!outcome || (reply.isGiven && !isWeaker)) return;
     const { succeeded, answers, revision } = outcome;

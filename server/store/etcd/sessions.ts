@@ -365,11 +365,12 @@ export class EtcdSessions {
    * up. Late and double copies must be harmless, unless `fences`: then the epoch is raised before another
    * attempt. Resolves to undefined when it was given up, or the session has ended. Throws an
    * {@link EtcdFault} when etcd refuses; an ambiguous one after an attempt that may have been carried out.
+   * With `needsRoom` it then waits for room in a full database instead.
    */
   async decide(
     session: EtcdSession,
     build: (guard: Guard, isRepeated: boolean) => Transaction | undefined,
-    { fences = false, isNew = false } = {},
+    { fences = false, isNew = false, needsRoom = false } = {},
   ): Promise<Outcome | undefined> {
     let isRepeated = false;
     let sentEpoch = 0;
@@ -395,7 +396,7 @@ export class EtcdSessions {
         if (!(error instanceof EtcdFault)) throw error;
         const { message, reason, ambiguous } = error;
         if (reason === "lease-gone") return void this.gone(session);
-        if (!ambiguous) {
+        if (!ambiguous && !(needsRoom && isRepeated && reason === "no-space")) {
           throw isRepeated ? new EtcdFault(message, { ambiguous: true, reason, cause: error }) : error;
         }
         isRepeated = true;

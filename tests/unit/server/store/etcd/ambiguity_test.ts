@@ -302,6 +302,20 @@ Deno.test("[P-38] [I-1] EtcdStore does not refuse a weaker mode that a late tran
   await playOnStores(stage, "b 1 PR -> +b1\na off 1 -> =a1\nb off 1 -> =b1\nb 2 EX -> +b2");
 });
 
+Deno.test("[P-38] [I-1] EtcdStore answers a convert from PR to CW only when no late transaction can change the mode", async () => {
+  await using stage = new FakeEtcdStage();
+  await playOnStores(stage, "a 1 PR -> +a1");
+  let sent = 0;
+  stage.etcd.fate = () => sent++ === 0 ? "late" : "full";
+  stage.home("a").convert({ session: "a" as SessionId, request: 2, lock: 1, mode: "CW", waitMs: 0 }, 0);
+  await eventually("etcd is full", () => sent > 3 || stage.effects.length > 0);
+  deepEqual(said(stage), []);
+  stage.etcd.fate = () => "fine";
+  stage.etcd.deliver();
+  await stage.settle();
+  deepEqual(said(stage), ["converted a2"]);
+});
+
 Deno.test("[P-38] [I-17] EtcdStore: a conversion that waits is over in time while etcd is silent, also when it was done in the last moment", async () => {
   for (const renews of [false, true]) {
     for (const isFree of [false, true]) {
