@@ -973,9 +973,9 @@ class ClockTest(unittest.TestCase):
             with distrilock.connect(server.url) as client:
                 self.assertTrue(client.acquire("a", max_hold=0.1).lost.wait(PATIENCE))
                 client.ask("status")
-            # After a slow grant the client asks by a renewal how much time is left.
-            heard = [op for op in iter(lambda: server.heard.get(timeout=PATIENCE), "bye") if op != "renew"]
-            self.assertEqual(heard, ["hello", "acquire", "status"])
+            heard = list(iter(lambda: server.heard.get(timeout=PATIENCE), "bye"))
+            # After a slow grant the client asks by one renewal how much time is left.
+            self.assertIn(heard, (["hello", "acquire", "status"], ["hello", "acquire", "renew", "status"]))
 
     def test_lock_that_was_granted_while_the_program_stood_still_is_asked_for_again(self) -> None:
         really, asleep = distrilock._now, [0.0]

@@ -118,7 +118,7 @@ Deno.test("[I-11] requests whose clients leave before their turn do not fill the
   await new RestPeer(daemon).acquire({ name: "a" });
 });
 
-Deno.test("[H-23] a release over HTTP is carried out, though its client has left before its turn", async () => {
+Deno.test("a release over HTTP is carried out, though its client has left before its turn", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   const peer = new RestPeer(daemon);

@@ -52,8 +52,8 @@ class Player {
   }
 }
 
-/** Plays the history of a seed, and tells what was wrong in it. */
-export async function playHistory(seed: number, steps = 150): Promise<string[]> {
+/** Plays the history of a seed, and tells what was wrong in it. `fills`: see {@link fatesOf}. */
+export async function playHistory(seed: number, { steps = 150, fills = false } = {}): Promise<string[]> {
   const random = randomFrom(seed);
   const wrong: string[] = [];
   const players = new Map<SessionId, Player>();
@@ -72,7 +72,7 @@ export async function playHistory(seed: number, steps = 150): Promise<string[]> 
   await stage.settle();
   etcd.lagMs = random(3) * 5;
   const all = [...players.values()];
-  etcd.fate = fatesOf(random, { players: all, fills: seed % 2 === 0 });
+  etcd.fate = fatesOf(random, { players: all, fills });
   const moves: Promise<void>[] = [];
   for (let step = 0; step < steps; step++) {
     const player = all[random(all.length)] as Player;
@@ -109,7 +109,7 @@ export async function playHistory(seed: number, steps = 150): Promise<string[]> 
     await stage.settle();
     await turnsPass(20);
   }
-  wrong.push(...differences(stage, all), ...all.flatMap(errorsOf));
+  wrong.push(...differences(stage, all), ...all.flatMap(wrongModes));
   return [...wrong, ...await unanswered(stage, all)];
 }
 
@@ -265,7 +265,7 @@ function believe(
 }
 
 /** Each lock that is not being converted has to have the mode that its client was told. */
-function errorsOf({ id, store, beliefs, converts }: Player): string[] {
+function wrongModes({ id, store, beliefs, converts }: Player): string[] {
   return [...beliefs].flatMap(([lock, { mode }]) => {
     const held = store.holdingOf(id, lock)?.mode;
     const isConverted = converts.values().some((convert) => convert.lock === lock);
