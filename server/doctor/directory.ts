@@ -509,7 +509,7 @@ function judgeOwners(
     move ?? `chmod -R o-rwx ${place}`,
   );
   // The slash follows a link to the directory. `-H` would also give away what links in it lead to.
-  const tree = `${place.slice(0, -1).replace(/\/+$/, "")}/'`;
+  const tree = `${place}/`;
   const give = isOutsider
     ? `add this user to group ${gid ?? 0}, also if it owns the directory: usermod -aG ${gid ?? 0} USER`
     : isForGroup

@@ -62,7 +62,7 @@ export function dutchRoutes(parts: HttpParts, locks: HttpLocks): Routes {
 
 const TEXT = { "content-type": "text/plain; charset=utf-8", "cache-control": "no-store" };
 
-/** Answers in the old form: with the result, or with `false`. Errors are left to {@link withoutKey}. */
+/** Answers in the old form: with the result, or with `false`. Errors are left to {@link errorAsFalse}. */
 async function answerText(work: () => Promise<string>): Promise<Answer> {
   try {
     return { status: 200, headers: TEXT, body: await work() };
@@ -75,7 +75,7 @@ async function answerText(work: () => Promise<string>): Promise<Answer> {
 }
 
 /** Gives any error at a path of the old form the body `false`, also one that no route has seen. */
-export function withoutKey(path: string, answer: Answer): Answer {
+export function errorAsFalse(path: string, answer: Answer): Answer {
   if (answer.status < 400 || !/^\/(get|release)Lock(\/|$)/.test(path)) return answer;
   return { ...answer, headers: { ...answer.headers, ...TEXT }, body: "false" };
 }

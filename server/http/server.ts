@@ -29,7 +29,7 @@ import {
 } from "../transport/port.ts";
 import { type Client, type Connections, type HttpConnection, httpShare } from "../transport/connections.ts";
 import { acceptWebSocket, upgradeFault } from "../transport/websocket.ts";
-import { withoutKey } from "./double_dutch.ts";
+import { errorAsFalse } from "./double_dutch.ts";
 import { problemAnswer, Refusal } from "./problem.ts";
 import {
   accessFor,
@@ -266,7 +266,7 @@ export class HttpServer {
       if (!(error instanceof Refusal)) throw error;
       return problemAnswer(error.error);
     });
-    return await this.#afterPause(withoutKey(request.path, answer));
+    return await this.#afterPause(errorAsFalse(request.path, answer));
   }
 
   /**

@@ -141,7 +141,7 @@ export interface Store {
   defer?(session: SessionId, lock: number, carryOut: () => void): boolean;
   /**
    * Does the same with the end of a session, until its earlier commands are answered: a value or a release
-   * that was sent before a `bye` must not be dropped.
+   * that was sent before a `bye`, or before the end of file, must not be dropped.
    */
   deferEnd?(session: SessionId, end: () => void): boolean;
   /** Returns the name of the other daemon that has a session; absent where that cannot be known. */
