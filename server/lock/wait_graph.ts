@@ -96,7 +96,9 @@ function isConversionWanted({ resource, place, mode }: Conversion): boolean {
   return resource.conversions.size > 1 && anyConflict(MODE_BIT[place.mode], resource.convertingModes);
 }
 
-function isWanted({ resource, mode, request: { conversion } }: Place): boolean {
+function isWanted({ resource, mode, request: { conversion, state } }: Place): boolean {
+  // The only waiter of a name: its mode is that of the queue, but nobody is behind it.
+  if (state === "waiting" && resource.queue?.size === 1) return false;
   const modes = MODE_BIT[mode] | (conversion ? MODE_BIT[conversion.mode] : 0);
   return anyConflict(modes, resource.convertingModes | (resource.queue?.modes ?? 0));
 }

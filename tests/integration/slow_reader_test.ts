@@ -91,9 +91,9 @@ Deno.test("[P-60] thousands of tiny frames that wait for their turn do not fill 
   ok(grownBy < 300_000_000, `${grownBy} bytes`);
 });
 
-/** A daemon that ends when its objects take more than so many megabytes. */
-function startWithSmallHeap(directory: string, megabytes = 100): Promise<DaemonProcess> {
-  return startDaemonProcess(directory, [], { DENO_V8_FLAGS: `--max-old-space-size=${megabytes}` });
+/** A daemon that ends when its objects take more than 100 MB. */
+function startWithSmallHeap(directory: string): Promise<DaemonProcess> {
+  return startDaemonProcess(directory, [], { DENO_V8_FLAGS: "--max-old-space-size=100" });
 }
 
 /** Sends a request, and resets its connection as soon as the daemon has read its head. */
@@ -109,8 +109,8 @@ const SLOW_ACCEPT = ",".repeat(15_000);
 
 Deno.test("[I-11] requests whose clients leave before their turn do not fill the memory", async () => {
   using directory = temporaryDirectory();
-  await using daemon = await startWithSmallHeap(directory.path, 64);
-  let left = 4_000;
+  await using daemon = await startWithSmallHeap(directory.path);
+  let left = 6_000;
   const askOn = async () => {
     while (left-- > 0) await askAndLeave(daemon, "DELETE /v1/locks/a.1", `Accept: ${SLOW_ACCEPT}`);
   };

@@ -295,6 +295,17 @@ Deno.test("[P-33] a circle is looked for among 20,000 locks and waits, and a wai
   match(message, /more than 20000 locks and waits are before it/);
 });
 
+Deno.test("[P-33] the waits of an owner for whom nobody waits do not count for that limit", () => {
+  const bench = new LockBench();
+  bench.open("a", "b");
+  for (let id = 1; id <= 400; id++) {
+    const names = Array.from({ length: 32 }, (_, index) => `n${id}-${index}`);
+    bench.acquire("a", id, "EX", { names });
+    bench.acquire("b", id, "EX", { names, owner: "o" });
+  }
+  deepEqual(bench.effects.filter(({ type }) => type === "refused"), []);
+});
+
 Deno.test("[P-33] a wait is refused by LIMIT as well behind few owners that wait for many names", () => {
   const bench = new LockBench();
   bench.open("s");
