@@ -1093,8 +1093,8 @@ export class EtcdStore implements Store {
     lock: LocalRequest,
     written: () => { readonly value?: RequestValue; readonly block?: BlockValue },
   ): Promise<boolean> {
-    // A late copy would overwrite a newer value block.
-    const fences = written().block !== undefined;
+    // A late copy would overwrite what is newer: a value block, a time to live, or that the lock is kept.
+    const fences = Object.keys(written()).length > 0;
     for (;;) {
       const { created } = lock.place;
       const outcome = await this.#sessions.decide(lock.session, (guard) => {

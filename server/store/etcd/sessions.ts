@@ -72,6 +72,8 @@ export class EtcdSession {
   /** The last attempt to resume it; 0: none. */
   attempt = 0;
   epoch = 0;
+  /** The last epoch of a transaction whose answer was lost, and that must not be carried out later. */
+  doubtfulEpoch = -1;
   /** Until when no other session can get its present locks, or those granted while OPENING: monotonic ms. */
   validUntilMs = -Infinity;
   /** Its acquires that have not ended. */
@@ -363,9 +365,9 @@ export class EtcdSessions {
    * Carries out a transaction for a session, whose `otherwise` begins with a get of the session's key.
    * `build` is called for each attempt, when that is sent; if it returns undefined, the transaction is given
    * up. Late and double copies must be harmless, unless `fences`: then the epoch is raised before another
-   * attempt. Resolves to undefined when it was given up, or the session has ended. Throws an
-   * {@link EtcdFault} when etcd refuses; an ambiguous one after an attempt that may have been carried out.
-   * With `needsRoom` it then waits for room in a full database instead.
+   * attempt or, if a full database refuses that, before the next such transaction. Resolves to undefined when
+   * it was given up, or the session has ended. Throws an {@link EtcdFault} when etcd refuses; an ambiguous
+   * one after an attempt that may have been carried out. With `needsRoom` it then waits for room instead.
    */
   async decide(
     session: EtcdSession,
@@ -380,13 +382,12 @@ export class EtcdSessions {
       const transaction = isOver() ? undefined : build(guard, isRepeated);
       return transaction && await this.#send(transaction);
     };
-    for (let attempt = 0, mustFence = false;; attempt++) {
+    for (let attempt = 0;; attempt++) {
       await session.opened;
       if (isOver()) return undefined;
       try {
-        if (mustFence) {
-          await this.#fence(session, { above: sentEpoch });
-          mustFence = false;
+        if (fences && session.epoch <= session.doubtfulEpoch) {
+          await this.#fence(session, { above: session.doubtfulEpoch });
           continue;
         }
         const priority = { ...session.caller, isNew: isNew && !isRepeated, endsWithSession: true };
@@ -400,7 +401,7 @@ export class EtcdSessions {
           throw isRepeated ? new EtcdFault(message, { ambiguous: true, reason, cause: error }) : error;
         }
         isRepeated = true;
-        mustFence = fences;
+        if (fences) session.doubtfulEpoch = Math.max(session.doubtfulEpoch, sentEpoch);
         await this.#work.rest(attempt);
       }
     }

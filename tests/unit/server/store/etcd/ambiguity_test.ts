@@ -367,3 +367,17 @@ Deno.test("[P-59] EtcdStore lets no late copy of a value overwrite a newer one",
   stage.etcd.deliver();
   await playOnStores(stage, 'a end ->\nb 1 EX -> +b1 "new"?');
 });
+
+Deno.test("[P-59] EtcdStore lets no late copy of a value overwrite one from after a full database", async () => {
+  await using stage = new FakeEtcdStage();
+  await playOnStores(stage, "a 1 EX -> +a1");
+  let count = 0;
+  stage.etcd.fate = () => count++ === 0 ? "late" : "full";
+  stage.home("a").setValue({ session: "a" as SessionId, request: 2, lock: 1, value: "old" }, 0);
+  await stage.settle();
+  deepEqual(said(stage), ["refused a2 STORE_UNAVAILABLE"]);
+  stage.etcd.fate = () => "fine";
+  await playOnStores(stage, "a set 1 new -> =a1 set");
+  stage.etcd.deliver();
+  await playOnStores(stage, 'a end ->\nb 1 EX -> +b1 "new"?');
+});

@@ -563,7 +563,7 @@ Deno.test("[P-43] EtcdStore does not carry out later what it has refused, since 
   stage.etcd.isDown = false;
   const before = stage.etcd.transactions;
   await stage.settle();
-  equal(stage.etcd.transactions - before, 1);
+  equal(stage.etcd.transactions - before, 2, "the renewal that was under way, and its fence");
 });
 
 /** Has session `a` of the first store ask for locks, and returns that store. */

@@ -521,3 +521,38 @@ function openAtFirst(stage: FakeEtcdStage): [EtcdStore, EtcdStore] {
   stage.move("a", one);
   return [one, two];
 }
+
+for (const then of ["fine", "full"] as const) {
+  Deno.test(`[P-43] [I-12] a late copy of a renewal does not undo a longer ttl (then etcd is ${then})`, async () => {
+    await using stage = new FakeEtcdStage();
+    const [, two] = openAtFirst(stage);
+    await playOnStores(stage, "a 1 EX ttl 900 -> +a1");
+    let sent = 0;
+    stage.etcd.fate = () => sent++ === 0 ? "late" : then;
+    await playOnStores(stage, "a renew 1 ttl 900 as 2 -> ^a1");
+    stage.etcd.fate = () => "fine";
+    await playOnStores(stage, "a renew 1 ttl 9000 as 3 -> ^a1");
+    stage.etcd.deliver();
+    ok(await adopt(two, "d1"));
+    await pass(stage, 2_000);
+    deepEqual(two.holdingsOf("a" as SessionId).locks.map(({ lock }) => lock), [1]);
+  });
+}
+
+Deno.test("[P-100] a late copy of a renewal does not undo the release of a lock that is kept", async () => {
+  await using stage = new FakeEtcdStage();
+  const [one, two] = openAtFirst(stage);
+  const session = "a" as SessionId;
+  const wanted = { names: ["x"], mode: "EX", waitMs: 0, ttlMs: 9_000, atLeastMs: 5_000 } as const;
+  one.acquire({ session, request: 1, ...wanted }, 0);
+  await stage.settle();
+  let sent = 0;
+  stage.etcd.fate = () => sent++ === 0 ? "late" : "fine";
+  one.renew({ session, request: 2, lock: 1 });
+  one.release({ session, request: 3, lock: 1, isKept: true });
+  await stage.settle();
+  stage.etcd.deliver();
+  const adopted = await adopt(two, "d1");
+  ok(adopted && "lost" in adopted);
+  deepEqual([...adopted.kept?.keys() ?? []], [1]);
+});
