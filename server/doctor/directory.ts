@@ -103,10 +103,14 @@ export function examineDirectory(options: ExaminationOptions): Finding[] {
       }),
     ];
     const isUnfit = onNfs.some(({ verdict }) => verdict === "fail");
+    const tried = isUnfit ? [] : tryDirectory(calls, trialPath, rival);
+    // Advice on its files is for the owner that it has now, and would undo that on the directory.
+    const isClosed = tried.some(({ advice }) => advice === LET_IN);
     return [
       ...judgeKernel(calls, fd),
       ...onNfs,
-      ...isUnfit ? [] : [...tryDirectory(calls, trialPath, rival), ...tryOwners(calls, directory)],
+      ...tried,
+      ...isUnfit || isClosed ? [] : tryOwners(calls, directory),
       judgeDescriptors(descriptorLimit(calls).hard, limits),
       judgeClock(wallMs, ledgerClockMs(calls, `${directory}/${PRIVATE_DIRECTORY}/ledger`)),
     ];
@@ -116,13 +120,17 @@ export function examineDirectory(options: ExaminationOptions): Finding[] {
 }
 
 const SLEEPER = new Int32Array(new SharedArrayBuffer(4));
+const GIVE = "give it to the user that the daemon runs as";
+const LET_IN = `${GIVE}: chown -R USER DIRECTORY/; if a group shares it: usermod -aG GROUP USER`;
 
 function cannotOpen(directory: string, errno: number): Finding {
   return findings("directory").fail(
     `cannot open ${directory}: ${errno === ERRNO.ENOTDIR ? "no directory" : errnoName(errno)}`,
     errno === ERRNO.ENOENT
       ? `make it: mkdir -p ${directory}`
-      : "give the user that the daemon runs as the right to read and write there",
+      : errno === ERRNO.EACCES
+      ? `${LET_IN}; that user must be able to enter the folders above it, too`
+      : "name a directory with --directory",
   );
 }
 
@@ -371,7 +379,7 @@ function tryWriting(calls: FileCalls, fd: number): Finding {
 }
 
 const WRITING_ADVICE: { readonly [C in ErrnoClass]?: string } = {
-  permission: "give the directory to the user that the daemon runs as: chown -R USER DIRECTORY",
+  permission: LET_IN,
   space: "make room: on the disk, in the quota, or among the inodes",
   gone: "make the directory, and leave it where it is",
   descriptors: "raise the limit of open files",
@@ -501,15 +509,20 @@ function judgeOwners(
   const isForGroup = ((mode ?? 0) & 0o020) !== 0;
   const place = `'${directory.replaceAll("'", "'\\''")}'`;
   const isExposed = ((mode ?? 0) & 0o007) !== 0;
-  // As /tmp or /run/lock: a command for all its files would break other programs.
-  const isPublic = ((mode ?? 0) & 0o1002) === 0o1002;
-  const move = isPublic ? `use a directory of its own: --directory ${place}/distrilock` : undefined;
-  const exposed = access.warn(
-    "other users can enter or read it: they may see names and values of locks, and keep locks from all",
-    move ?? `chmod -R o-rwx ${place}`,
-  );
   // The slash follows a link to the directory. `-H` would also give away what links in it lead to.
   const tree = `${place}/`;
+  const close = `chmod -R o-rwx ${place}`;
+  // Where all may write, owner and group do not tell whom it is for. With the sticky bit it is as /tmp or
+  // /run/lock: a command for all its files would break other programs.
+  const forAll = ((mode ?? 0) & 0o002) === 0
+    ? undefined
+    : ((mode ?? 0) & 0o1000) === 0
+    ? `${GIVE}: chown -R USER ${tree} && ${close}`
+    : `use a directory of its own: --directory ${place}/distrilock`;
+  const exposed = access.warn(
+    "other users can enter or read it: they may see names and values of locks, and keep locks from all",
+    forAll ?? close,
+  );
   const give = isOutsider
     ? `add this user to group ${gid ?? 0}, also if it owns the directory: usermod -aG ${gid ?? 0} USER`
     : isForGroup
@@ -518,7 +531,7 @@ function judgeOwners(
   const [first] = closed;
   const forbidden = first === undefined ? undefined : owners[NEEDED.includes(first) ? "fail" : "warn"](
     `${closed.length} files cannot be opened by whom the directory is for, as ${first}: made by root, or another user`,
-    move ?? give,
+    forAll ?? give,
   );
   return [
     isExposed

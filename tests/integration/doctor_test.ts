@@ -138,6 +138,51 @@ Deno.test("a user whom files are closed to is told what mends it: the group, or 
   }
 });
 
+/** Says what the doctor finds wrong. It is loaded by root: nobody else may be able to read this project. */
+const AS_NOBODY = `
+  import { Libc } from "${new URL("../../ffi/libc.ts", import.meta.url)}";
+  import { examineDirectory } from "${new URL("../../server/doctor/directory.ts", import.meta.url)}";
+  const calls = Libc.open();
+  process.setgid(${NOBODY});
+  process.setuid(${NOBODY});
+  const rest = { limits: { connectionsMax: 1 }, wallMs: Date.now(), rival: () => ({ told: "refused" }) };
+  console.log(JSON.stringify(examineDirectory({ calls, directory: Deno.args[0], ...rest })));`;
+
+async function troublesOfNobody(directory: string): Promise<Finding[]> {
+  const args = ["eval", AS_NOBODY, directory];
+  const { stdout } = await new Deno.Command(Deno.execPath(), { args, stderr: "inherit" }).output();
+  const found = JSON.parse(new TextDecoder().decode(stdout)) as Finding[];
+  return found.filter(({ check, verdict }) =>
+    verdict === "fail" || (verdict === "warn" && ["access", "owners"].includes(check))
+  );
+}
+
+for (const mode of [0o700, 0o755, 0o777]) {
+  for (const isUsed of [false, true]) {
+    const what = `root's directory of mode ${mode.toString(8)}${isUsed ? ", in which root has locked" : ""}`;
+    Deno.test(`another user can serve ${what}, when all advice is followed`, async () => {
+      if (Deno.uid() !== 0) return console.log("not tried: only root can be another user");
+      using directory = temporaryDirectory();
+      Deno.chmodSync(directory.path, mode);
+      if (isUsed) {
+        await using daemon = await startDaemon(directory.path);
+        await using client = await connect(daemon.url);
+        await client.acquire("job");
+      }
+      const commands = new Set<string>();
+      for (const { advice } of await troublesOfNobody(directory.path)) {
+        const [command] = /\bch(?:own|grp|mod) [^;]*/.exec(advice ?? "") ?? [];
+        ok(command, advice);
+        commands.add(command.replace("USER", String(NOBODY)).replace("DIRECTORY", directory.path));
+      }
+      equal(commands.size, 1, [...commands].join("\n"));
+      ok((await new Deno.Command("sh", { args: ["-c", ...commands] }).output()).success);
+      const left = await troublesOfNobody(directory.path);
+      deepEqual(left.map(({ check }) => check), mode === 0o755 ? ["access"] : []);
+    });
+  }
+}
+
 Deno.test("root makes files for the user of the directory, and finds those that are closed to that one", async () => {
   if (Deno.uid() !== 0) return console.log("not tried: only root can give files to another user");
   using home = temporaryDirectory();
