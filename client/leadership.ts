@@ -202,7 +202,7 @@ export async function* leader(
       const finding = leaderNow(client, name);
       if (!await isSettledFirst(finding, signal)) break;
       const found = await finding;
-      if (found !== undefined && JSON.stringify(found) !== JSON.stringify(told)) yield told = found;
+      if (found !== undefined && (told === undefined || termOf(found) !== termOf(told))) yield told = found;
       if (hasNews || isOver) continue;
       const news = new Promise<void>((resolve) => wake = resolve);
       const isTold = client.guarantee === "quorum" && found !== undefined;
@@ -214,6 +214,11 @@ export async function* leader(
   } finally {
     await watch.return();
   }
+}
+
+/** Identifies a term, by its token if that is known: `since` depends on a daemon and its clock. */
+function termOf(leader: Leader | null): string {
+  return JSON.stringify(leader && { ...leader, since: leader.token ?? leader.since });
 }
 
 /** Returns the leader, or null when there is none; undefined while no server or store can be reached. */

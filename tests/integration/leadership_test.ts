@@ -1,6 +1,7 @@
 // Leadership: one candidate leads, its loss ends its work, the next one goes on, and others learn who it is.
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { type Client, connect, type Leader, type Term } from "../../client/mod.ts";
+import { SYSTEM_CLOCK } from "../../server/base/clock.ts";
 import { type Command, runCommand, startCommand } from "../support/command.ts";
 import { startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../support/etcd_cluster.ts";
@@ -107,6 +108,23 @@ Deno.test("lead and leader go on at another daemon when theirs dies", async () =
   ok(tokens[0]! < tokens[1]!, tokens.join(" "));
   ending.abort();
   await within("the end", Promise.all([campaign, end]));
+});
+
+Deno.test("leader tells a term once, also when the server's clock is set", async () => {
+  using directory = temporaryDirectory();
+  let stepMs = 0;
+  const clock = { ...SYSTEM_CLOCK, wallMs: () => SYSTEM_CLOCK.wallMs() + stepMs };
+  await using daemon = await startDaemon(directory.path, [], { clock });
+  await using client = await connect(daemon.url, { name: "app1" });
+  const lock = await client.acquire("scheduler");
+  const stream = client.leader("scheduler");
+  equal((await stream.next()).value?.token, lock.token);
+  stepMs = 60_000;
+  // The term ends right after the next look at it.
+  const who = client.who.bind(client);
+  client.who = (name) => who(name).finally(() => lock.release());
+  equal((await within("the end of the term", stream.next())).value, null);
+  await stream.return();
 });
 
 Deno.test("lead ends with the error of its body, and with one of a name that cannot be locked", async () => {
