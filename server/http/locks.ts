@@ -479,9 +479,11 @@ export class HttpSession implements SessionListener {
     else {
       const refusal = sessions.refusal();
       if (refusal) throw new Refusal(refusal);
-      const isSaved = sessions.store.savesSessions && !sessions.refusal(wishedMs, caller.account);
-      const terms = { access: caller, transport: "http", ...(isSaved ? { graceMs: wishedMs, id } : {}) };
-      turn(() => this.#session = sessions.open(this, profile, terms));
+      turn(() => {
+        const isSaved = sessions.store.savesSessions && !sessions.refusal(wishedMs, caller.account);
+        const terms = { access: caller, transport: "http", ...(isSaved ? { graceMs: wishedMs, id } : {}) };
+        this.#session = sessions.open(this, profile, terms);
+      });
     }
     this.id = before ?? this.#session?.id ?? "";
   }

@@ -94,8 +94,8 @@ export class Sessions {
   readonly #detached: Deadlines<Session>;
   /** The number of detached sessions of each account. */
   readonly #shares: Shares;
-  /** Detached sessions without locks and waits, the oldest first: they are ended when others need room. */
-  readonly #idle = new Set<Session>();
+  /** The detached sessions, the oldest first. */
+  readonly #left = new Set<Session>();
   /** Sessions that were ended for a reason, the oldest first: their clients may not have been told. */
   readonly #dismissed = new Map<SessionId, Session>();
   /**
@@ -184,15 +184,18 @@ export class Sessions {
     return Math.min(wishedMs ?? 0, this.#options.limits.graceMsMax);
   }
 
-  /** Returns why an account cannot open a session with that grace now, or undefined. */
+  /**
+   * Returns why an account cannot open a session with that grace now, or undefined. To make room for a grace
+   * it ends detached sessions without locks and waits.
+   */
   refusal(graceMs = 0, account = OPEN_ACCESS.account): Fault | undefined {
     if (this.draining) {
       return { code: "DRAINING", message: "Cannot open a session: the daemon leaves service" };
     }
     // Checked only here: a promised grace is kept, so there can be more detached sessions, up to the number
     // of connections.
-    const refusal = graceMs > 0 ? this.#shares.refusal(account) : undefined;
-    if (!refusal || this.#idleFor(account)) return undefined;
+    const refusal = graceMs > 0 ? this.#makeRoom(account) : undefined;
+    if (!refusal) return undefined;
     this.counts.refused++;
     return { code: "LIMIT", message: `Cannot open a session with a grace: of detached sessions ${refusal}` };
   }
@@ -372,16 +375,13 @@ export class Sessions {
   leave(session: Session, listener: SessionListener): void {
     if (session.listener !== listener) return;
     if (session.graceMs === 0) return void this.end(session);
-    const { account } = session.access;
-    const idle = this.#shares.refusal(account) ? this.#idleFor(account) : undefined;
-    if (idle) this.end(idle);
     assert(session.stage === "open", "only an open session is detached");
     session.stage = "detached";
     session.listener = undefined;
     session.dueMs = this.clock.now() + session.graceMs;
     this.#detached.add(session);
-    this.#shares.addPromised(account);
-    if (this.#usedBy(session) === 0) this.#idle.add(session);
+    this.#shares.addPromised(session.access.account);
+    this.#left.add(session);
   }
 
   /** See {@link Session.end}. */
@@ -586,12 +586,15 @@ export class Sessions {
     if (session && this.#forget(session, isResumable)) listener?.hangUp(isResumable ? undefined : message);
   }
 
-  /** Returns the idle detached session that ends when an account needs room for another one. */
-  #idleFor(account: string): Session | undefined {
-    for (const session of this.#idle) {
-      if (this.#shares.isFull || session.access.account === account) return session;
+  /** Ends idle detached sessions until an account has room for another one. Returns why it has none. */
+  #makeRoom(account: string): string | undefined {
+    if (!this.#shares.refusal(account)) return undefined;
+    for (const session of this.#left) {
+      if (!(this.#shares.isFull || session.access.account === account) || this.#usedBy(session) > 0) continue;
+      this.end(session);
+      if (!this.#shares.refusal(account)) return undefined;
     }
-    return undefined;
+    return this.#shares.refusal(account);
   }
 
   #unsentBytes(id: SessionId): number {
@@ -601,7 +604,7 @@ export class Sessions {
 
   #disarm(session: Session): void {
     if (session.dueMs !== Infinity) this.#shares.add(session.access.account, -1);
-    this.#idle.delete(session);
+    this.#left.delete(session);
     this.#detached.remove(session);
     session.dueMs = Infinity;
   }

@@ -192,6 +192,23 @@ Deno.test("[P-90] detached sessions that hold nothing make room, the oldest firs
   equal(bench.sessions.refusal(GRACE_MS)?.code, "LIMIT");
 });
 
+Deno.test("[P-90] an idle detached session makes room for one other, not for all above the share", () => {
+  using bench = new SessionBench({ detachedSessionsMax: 8 });
+  const eve = new PartialAccess("eve", "acquire:*");
+  const sessions = Array.from({ length: 20 }, (_, index) => {
+    const ear = new Ear();
+    const session = bench.open(ear, GRACE_MS, eve);
+    if (index < 19) session.do({ id: 1, op: "acquire", names: ["x"], mode: "PR", ttl: 100 });
+    return { ear, session };
+  });
+  for (const { ear, session } of sessions) session.leave(ear);
+  equal(bench.sessions.refusal(GRACE_MS, "eve")?.code, "LIMIT");
+  // Those whose locks have ended since they were detached make room, too.
+  bench.pass(100);
+  equal(bench.sessions.refusal(GRACE_MS, "eve"), undefined);
+  equal(bench.sessions.detachedCount, 6);
+});
+
 Deno.test("[P-90] one subject has its share of detached sessions, and another one finds room", () => {
   using bench = new SessionBench({ detachedSessionsMax: 8 });
   const [eve, ana] = [new PartialAccess("eve", "acquire:*"), new PartialAccess("ana", "acquire:*")];
