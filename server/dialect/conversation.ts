@@ -74,8 +74,6 @@ export interface Conversation {
   readonly account?: string | undefined;
   /** What to wait for before more frames of the peer are handled; absent: nothing. */
   readonly backlog?: Promise<void> | undefined;
-  /** Whether frames are kept until its session is resumed. */
-  readonly isResuming?: boolean;
   /** Called when the connection was accepted, before any frame. */
   begin?(): void;
   /** Handles a frame of the peer. */

@@ -7,8 +7,8 @@
  * ```
  *
  * - NEW: no session; anything but a hello is refused.
- * - RESUMING: the store is asked for its session, which other daemons may have; frames are kept until then,
- *   up to a limit.
+ * - RESUMING: the store is asked for its session, which other daemons may have; further frames wait in
+ *   the transport.
  * - OPEN: requests go to the session, and its effects are sent as answers and pushes.
  * - OVER: no session. Its session may live on, see `server/session/sessions.ts`.
  *
@@ -57,9 +57,8 @@ export class NativeConversation implements Conversation, SessionListener {
   readonly #options: NativeOptions;
   readonly #wire: Wire;
   #session: Session | undefined;
-  /** The frames that arrived while RESUMING, and their length; undefined otherwise. */
-  #kept: string[] | undefined;
-  #keptLength = 0;
+  /** Resolves when RESUMING is over; undefined in other states. */
+  #resuming: PromiseWithResolvers<void> | undefined;
   #isOver = false;
   #byeAnswered: Promise<void> | undefined;
 
@@ -78,15 +77,10 @@ export class NativeConversation implements Conversation, SessionListener {
   }
 
   get backlog(): Promise<void> | undefined {
-    return this.#session?.backlog;
-  }
-
-  get isResuming(): boolean {
-    return this.#kept !== undefined;
+    return this.#resuming?.promise ?? this.#session?.backlog;
   }
 
   receive(frame: string): void {
-    if (this.#kept) return this.#keep(frame);
     // Without a working store the server must not guarantee the locks, not even in the answer to a ping.
     this.#session?.check();
     if (this.#isOver) return;
@@ -120,7 +114,7 @@ export class NativeConversation implements Conversation, SessionListener {
 
   ended(): void {
     this.#isOver = true;
-    this.#kept = undefined;
+    this.#endResuming();
     this.#session?.leave(this);
     this.#session = undefined;
   }
@@ -184,13 +178,12 @@ export class NativeConversation implements Conversation, SessionListener {
   #resume(id: number, resume: Resume, access: Access): void {
     const { transport } = this.#wire;
     const options = { attempt: id, access, transport };
-    this.#kept = [];
+    this.#resuming = Promise.withResolvers();
     this.#options.sessions.confirm(resume, options, (fault) => {
-      const frames = this.#endKeeping();
+      this.#endResuming();
       if (this.#isOver) return;
       if (fault) this.#refuse(id, fault.code, fault.message);
       else this.#goOn(id, resume, options);
-      for (const frame of frames) this.receive(frame);
     });
   }
 
@@ -201,23 +194,22 @@ export class NativeConversation implements Conversation, SessionListener {
     if (session && "code" in session) return this.#refuse(id, session.code, session.message);
     if (session) return this.#resumed(id, this.#session = session);
     const isWanted = () => !this.#isOver;
-    this.#kept = [];
+    this.#resuming = Promise.withResolvers();
     const isAsked = adoptSession(
       sessions,
       resume,
       { ...options, listener: this, isWanted },
       (found) => {
-        const frames = this.#endKeeping();
+        this.#endResuming();
         if (found && "code" in found) this.#refuse(id, found.code, found.message);
         else if (!found) this.#refuseResume(id);
         // The connection has ended meanwhile: the session continues as if that had happened after the resume.
-        else if (this.#isOver) return found.leave(this);
+        else if (this.#isOver) found.leave(this);
         else this.#resumed(id, this.#session = found);
-        for (const frame of frames) this.receive(frame);
       },
     );
     if (isAsked) return;
-    this.#endKeeping();
+    this.#endResuming();
     this.#refuseResume(id);
     // Another daemon may have it, or may take it over.
     if (sessions.isLeaving) this.#wire.close(CLOSE.goingAway);
@@ -347,21 +339,9 @@ export class NativeConversation implements Conversation, SessionListener {
     return ended ? ended.then((fault) => this.#wire.answer(() => answer(fault))) : void answer(undefined);
   }
 
-  #keep(frame: string): void {
-    const { frameBytesMax } = this.#options.limits;
-    this.#keptLength += frame.length;
-    if (this.#keptLength <= frameBytesMax) return void this.#kept?.push(frame);
-    const message =
-      `Cannot keep more than ${frameBytesMax} bytes until the session is resumed, which is frameBytesMax`;
-    this.fail({ code: "LIMIT", message }, CLOSE.policy);
-  }
-
-  /** Returns the kept frames, which are carried out now, and keeps no more. */
-  #endKeeping(): readonly string[] {
-    const frames = this.#kept ?? [];
-    this.#kept = undefined;
-    this.#keptLength = 0;
-    return frames;
+  #endResuming(): void {
+    this.#resuming?.resolve();
+    this.#resuming = undefined;
   }
 
   #refuse(id: number | null, code: ErrorCode, message: string): void {

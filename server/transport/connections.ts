@@ -283,7 +283,7 @@ export class Connections {
    */
   heardStranger(connection: Connection, { bytes, requests }: { bytes: number; requests: number }): boolean {
     const { conversation } = connection;
-    if (conversation.introduced || conversation.isResuming) return true;
+    if (conversation.introduced) return true;
     connection.strangeBytes += bytes + requests * STRANGER_REQUEST_BYTES;
     if (connection.strangeBytes <= STRANGER_BYTES_MAX) return true;
     const message = `Cannot read on: want a good hello, after ${STRANGER_BYTES_MAX} bytes without one`;

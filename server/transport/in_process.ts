@@ -107,8 +107,13 @@ class InProcessConnection extends Connection implements Wire {
   #receive(): void {
     const asked = this.#asked;
     this.#asked = [];
-    for (const frame of asked) {
+    for (const [index, frame] of asked.entries()) {
       if (this.#isClosing) return;
+      const { backlog } = this.conversation;
+      if (backlog) {
+        this.#asked = asked.slice(index);
+        return void backlog.then(() => this.#connections.turn(() => this.#receive()));
+      }
       this.conversation.receive(frame);
       this.#connections.heard(this);
     }

@@ -218,8 +218,9 @@ class TcpConnection extends Connection implements Wire {
         // A peer that sends more requests than it reads answers has to wait; its output does not fill the
         // memory.
         if (this.#written.length >= this.#enough) await this.#sending;
-        // Nor do its requests, while the store has not answered many earlier ones.
-        const { backlog } = this.conversation;
+        // Nor do its requests, while the store has not answered earlier ones. Without any, reading on shows
+        // when it leaves.
+        const backlog = next < lines.length ? this.conversation.backlog : undefined;
         if (backlog) await backlog;
       } while (this.#state === "open" && (next < lines.length || at < count));
       if (count === buffer.length && count < READ_BYTES_MAX) buffer = new Uint8Array(2 * count);

@@ -221,8 +221,9 @@ class WebSocketConnection extends Connection implements Wire {
         this.#socket.pause();
         await this.#drained();
       }
-      // Nor must its requests, while the store has not answered many earlier ones.
-      const { backlog } = this.conversation;
+      // Nor must its requests, while the store has not answered earlier ones. Without any, reading on shows
+      // when it leaves.
+      const backlog = this.#next && this.conversation.backlog;
       if (backlog) {
         this.#socket.pause();
         await backlog;

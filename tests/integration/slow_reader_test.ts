@@ -17,6 +17,12 @@ import { RestPeer } from "../support/rest_peer.ts";
 
 const ENCODER = new TextEncoder();
 const HELLO = '{"id":1,"op":"hello","version":1}';
+const RESUME = {
+  id: 1,
+  op: "hello",
+  version: 1,
+  resume: { session: "A".repeat(16), secret: "B".repeat(32) },
+};
 /** 256 bytes that take 512 in JSON. */
 const LONG_TEXT = '"'.repeat(256);
 
@@ -451,6 +457,27 @@ for (const transport of TRANSPORTS) {
     isHeldUp = false;
     answered.resolve();
     for (const id of ids.slice(3)) equal((await peer.hear())?.id, id);
+  });
+}
+
+for (const transport of TRANSPORTS) {
+  Deno.test(`[P-86] requests behind a resume wait for its answer, however many they are (${transport})`, async () => {
+    await using daemon = await startOnEtcd({});
+    await using peer = await connectRaw(daemon, transport, { hello: false });
+    const ids = Array.from({ length: 5_000 }, (_, index) => index + 3);
+    await Promise.all([RESUME, { id: 2, op: "hello", version: 1 }, ...ids.map((id) => ({ id, op: "ping" }))]
+      .map((request) => peer.say(request)));
+    equal((await peer.hear())?.error?.code, "SESSION_GONE");
+    for (const id of [2, ...ids]) equal((await peer.hear())?.id, id);
+  });
+
+  Deno.test(`[P-86] a peer whose resumes fail is a stranger, who may not send much (${transport})`, async () => {
+    await using daemon = await startOnEtcd({});
+    await using peer = await connectRaw(daemon, transport, { hello: false });
+    await Promise.all(Array.from({ length: 100 }, () => peer.say(RESUME)));
+    let code;
+    for (let count = 0; count < 20 && code !== "LIMIT"; count++) code = (await peer.hear())?.error?.code;
+    equal(code, "LIMIT");
   });
 }
 

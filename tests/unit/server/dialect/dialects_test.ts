@@ -339,10 +339,10 @@ Deno.test("[P-15] NativeConversation resumes a session when the store has made s
   let answer = (_fault?: Fault) => {};
   store.resumed = (_session, _attempt, done) => answer = done;
   equal(ask({ op: "hello", version: 1, resume }), null);
-  equal(ask({ op: "ping", id: 2 }), null);
   answer({ code: "STORE_UNAVAILABLE", message: "Cannot resume the session" });
-  const { id, error } = ask({ op: "hello", version: 1, resume, id: 3 }) as unknown as ErrorAnswer;
+  const { id, error } = ask({ op: "ping", id: 2 }) as unknown as ErrorAnswer;
   deepEqual([id, error.code], [2, "BAD_REQUEST"], "there is no session yet");
+  ask({ op: "hello", version: 1, resume, id: 3 });
   equal(bench.sessions.counts.resumed, 0);
   answer();
   equal(ask({ op: "ping", id: 4 }).id, 4);
