@@ -317,8 +317,9 @@ export class Session implements Timed {
   /** Returns the record that the work of a lock is done now. */
   #doneNow(lock: number): string {
     const by = clientText(this.client, `session ${this.id}`);
-    const due = this.terms.get(lock)?.asked;
-    return recordOf({ at: this.#sessions.clock.wallMs(), by, ...(due === undefined ? {} : { due }) });
+    const [at, asked] = [this.#sessions.clock.wallMs(), this.terms.get(lock)?.asked];
+    // The clock may have been set back since: a record from the future would not count.
+    return recordOf({ at, by, ...(asked === undefined ? {} : { due: Math.min(asked, at) }) });
   }
 
   /** Checks whether the store still guarantees the session; if not, its listener is told, or disconnected. */

@@ -36,6 +36,8 @@ export class SessionBench implements Disposable {
   /** Looks on. */
   readonly tally = new LockTally(new NameClasses([{ prefix: "job/", className: "jobs" }]));
   nowMs = 1_000;
+  /** The wall clock when `nowMs` is 0. */
+  epochMs = 1_780_272_000_000;
   readonly #libc = Libc.open();
   readonly #directory = Deno.makeTempDirSync({ prefix: "distrilock-session-" });
   #ids = 0;
@@ -46,7 +48,7 @@ export class SessionBench implements Disposable {
     onlookers: readonly Observer[] = [],
   ) {
     Deno.mkdirSync(`${this.#directory}/${PRIVATE_DIRECTORY}`);
-    const clock = { now: () => this.nowMs, wallMs: () => 1_780_272_000_000 + this.nowMs };
+    const clock = { now: () => this.nowMs, wallMs: () => this.epochMs + this.nowMs };
     this.store = DirectoryStore.local({
       calls: this.#libc,
       directory: this.#directory,

@@ -254,7 +254,7 @@ export class SavedSessions {
   #noteKept(request: LockRequest, entries: Entry[]): void {
     const id = `${request.session.id}.${request.id}`;
     if (request.state === "ended") return void entries.push([id, null]);
-    entries.push([id, null, { graceMs: 0, sinceMs: 0 }]);
+    entries.push([id, null, { client: request.session.client, graceMs: 0, sinceMs: 0 }]);
     entries.push([id, request.id, savedRequest(request, epochMsOf(this.#options.clock))]);
   }
 

@@ -710,6 +710,21 @@ Deno.test("[P-101] work is due again when its time is over, counted from when it
   equal(last(other), "granted");
 });
 
+for (const [how, stepMs] of [["back", -2 * HOUR_MS], ["forward", 2 * HOUR_MS]] as const) {
+  Deno.test(`[P-101] work is done for those who wait, also when the clock is set ${how} meanwhile`, () => {
+    using bench = new SessionBench();
+    const other = new Ear();
+    const [session, next] = [bench.open(new Ear()), bench.open(other)];
+    acquire(session, 1, { every: HOUR_MS });
+    acquire(next, 1, { every: HOUR_MS });
+    bench.epochMs += stepMs;
+    session.do({ id: 2, op: "set", lock: 1, done: true });
+    session.do({ id: 3, op: "release", lock: 1 });
+    bench.pass(0);
+    equal(last(other), "DONE");
+  });
+}
+
 Deno.test("[P-101] a record of the far future, of a clock that was wrong, counts for nothing", () => {
   using bench = new SessionBench();
   const ear = new Ear();

@@ -778,6 +778,23 @@ for (const [kind, saves] of Object.entries(SAVES)) {
   });
 }
 
+Deno.test("[P-41] [P-100] a kept lock of a dead daemon is listed with its client", () => {
+  using bench = new StoreBench();
+  const one = bench.daemon({ saves: true });
+  const session = "job" as SessionId;
+  one.store.openSession(session, { name: "rotate" }, bench.nowMs);
+  const wanted = { names: ["x"], mode: "EX", waitMs: 0, atLeastMs: GRACE_MS } as const;
+  one.store.acquire({ session, request: 1, ...wanted }, bench.nowMs);
+  one.store.release({ session, request: 2, lock: 1, isKept: true }, bench.nowMs);
+  one.work();
+  one.kill();
+  const other = bench.daemon({ saves: true });
+  other.store.list("s" as SessionId, 1, { prefix: "", after: "", shows: () => true, limit: 100 });
+  const answer = other.effects.at(-1);
+  ok(answer?.type === "listed");
+  deepEqual(answer.names[0]?.held.map(({ client }) => client), [{ name: "rotate" }]);
+});
+
 Deno.test("[P-41] a lock of a dead daemon is listed for the grace of its own session, not for the longest", () => {
   using bench = new StoreBench();
   const one = bench.daemon({ saves: true });
