@@ -51,7 +51,7 @@ import { modeAt, sortNames } from "./paths.ts";
 import { Conversion, LockRequest, Place, SessionLocks, type Waiter, WARNING_SHARE } from "./request.ts";
 import { Resource } from "./resource.ts";
 import { refuseSlots, resourcesOf, withoutSlot } from "./slots.ts";
-import { findCycle } from "./wait_graph.ts";
+import { findCycle, findCycleThrough } from "./wait_graph.ts";
 
 /** Options of a lock table. */
 export interface LockTableOptions {
@@ -258,7 +258,7 @@ export class LockTable {
   #checkMore(now: number): void {
     for (const request of this.#unchecked) {
       this.#unchecked.delete(request);
-      const cycle = request.state === "waiting" ? findCycle(request) : undefined;
+      const cycle = request.state === "waiting" ? findCycleThrough(request) : undefined;
       if (cycle) {
         this.#answers.deadlocked(request, cycle);
         this.#answers.gaveUp(request);

@@ -40,12 +40,29 @@ type Actor = LockRequest | string;
  */
 export function findCycle(newcomer: Waiter): Cycle | undefined {
   if (hasChoice(newcomer) || !canBeWaitedFor(newcomer)) return undefined;
-  const goal = actorOf(requestOf(newcomer));
+  const waits = new Set([newcomer, ...waitsOf(requestOf(newcomer))]);
+  return searchFrom([...waits].filter((each) => !hasChoice(each)), actorOf(requestOf(newcomer)));
+}
+
+/**
+ * Returns a cycle that begins with a wait that has got its place back after a restart. Unlike a newcomer, it
+ * may have others behind it.
+ */
+export function findCycleThrough(request: LockRequest): Cycle | undefined {
+  const { places, wanted: { owner } } = request;
+  // Those behind a wait for one name, in its mode, are blocked by all that blocks it in any case.
+  const isInTheWay = (place: Place) =>
+    isWanted(place) && (places.length > 1 || place.resource.queue?.modes !== MODE_BIT[place.mode]);
+  if (owner === undefined || hasChoice(request)) return undefined;
+  return places.some(isInTheWay) || canBeWaitedFor(request)
+    ? searchFrom([request], actorOf(request))
+    : undefined;
+}
+
+/** Searches for a way from some waits of the actor `goal` back to it, breadth first. */
+function searchFrom(frontier: Waiter[], goal: Actor): Cycle | undefined {
   const seen = new Set<Actor>();
   const steps = new Map<Waiter, { readonly from: Waiter; readonly blocker: Place }>();
-  const frontier = [...new Set([newcomer, ...waitsOf(requestOf(newcomer))])].filter((each) =>
-    !hasChoice(each)
-  );
   const walk = new BlockerWalk();
   for (const waiter of frontier) {
     if (walk.count + frontier.length > SEARCHED_MAX) return "too long";

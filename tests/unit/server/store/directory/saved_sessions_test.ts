@@ -1273,6 +1273,41 @@ Deno.test("[P-104] a slot that was lost over a restart is told by its name", () 
   deepEqual(bench.daemon({ saves: true }).adopt("g")?.lost.map(({ name }) => name), ["t", "t"]);
 });
 
+for (const others of [[], ["else"]]) {
+  onEach(
+    `[I-9] a continued wait that others are behind may close a circle (${others.length} more)`,
+    (saves) => {
+      using bench = new StoreBench();
+      const [one, other] = [bench.daemon(saves), bench.daemon(saves)];
+      const ask = (daemon: BenchDaemon, session: string, request: number, mode: Mode, ...names: string[]) => {
+        const wanted = { request, names, mode, waitMs: Infinity, owner: "o" };
+        daemon.store.acquire({ session: session as SessionId, ...wanted }, bench.nowMs);
+        daemon.work();
+      };
+      for (const session of ["a", "b", "c", "d"]) {
+        one.store.openSession(session as SessionId, undefined, bench.nowMs, { graceMs: GRACE_MS });
+      }
+      ask(one, "d", 1, "EX", "z", "else");
+      ask(one, "c", 1, "PR", "x");
+      ask(one, "b", 1, "EX", "y");
+      for (const name of others) ask(one, "a", 1, "EX", name);
+      ask(one, "a", 2, "EX", "x");
+      ask(one, "b", 2, "PR", "x", "z");
+      one.kill();
+      for (const session of ["d", "c", "b"]) ok(other.adopt(session));
+      ask(other, "c", 2, "EX", "y");
+      // Now a waits for c, c for b, and b behind a.
+      ok(other.adopt("a"));
+      const refusals = other.effects.filter((effect) => effect.type === "refused");
+      deepEqual(refusals.map(({ session, request, code }) => [session, request, code]), [[
+        "a",
+        2,
+        "DEADLOCK",
+      ]]);
+    },
+  );
+}
+
 onEach("[I-9] circles that continued waits close have one victim each, some in each turn", (saves) => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(saves), bench.daemon(saves)];
