@@ -284,7 +284,8 @@ export class Connections {
   heardStranger(connection: Connection, { bytes, requests }: { bytes: number; requests: number }): boolean {
     const { conversation } = connection;
     if (conversation.introduced) return true;
-    connection.strangeBytes += bytes + requests * STRANGER_REQUEST_BYTES;
+    // What is read behind a resume is at most a frame, which may be that of its session.
+    connection.strangeBytes += (conversation.backlog ? 0 : bytes) + requests * STRANGER_REQUEST_BYTES;
     if (connection.strangeBytes <= STRANGER_BYTES_MAX) return true;
     const message = `Cannot read on: want a good hello, after ${STRANGER_BYTES_MAX} bytes without one`;
     conversation.fail({ code: "LIMIT", message }, CLOSE.policy);

@@ -221,9 +221,8 @@ class WebSocketConnection extends Connection implements Wire {
         this.#socket.pause();
         await this.#drained();
       }
-      // Nor must its requests, while the store has not answered earlier ones. Without any, reading on shows
-      // when it leaves.
-      const backlog = this.#next && this.conversation.backlog;
+      // Nor must its requests, while the store has not answered earlier ones.
+      const backlog = this.#backlog;
       if (backlog) {
         this.#socket.pause();
         await backlog;
@@ -232,6 +231,11 @@ class WebSocketConnection extends Connection implements Wire {
     // What else a stranger sends is not even read until the connection is closed.
     if (!isWelcome) this.#socket.pause();
     else if (this.#socket.isPaused()) this.#socket.resume();
+  }
+
+  /** What the next message waits for. A close frame does not: a peer that leaves has to be noticed. */
+  get #backlog(): Promise<void> | undefined {
+    return this.#next && this.#next.opcode !== OPCODE.close ? this.conversation.backlog : undefined;
   }
 
   /** Resolves when the peer has read enough, or is gone. */
@@ -253,7 +257,7 @@ class WebSocketConnection extends Connection implements Wire {
     let count = 0;
     for (; this.#next; this.#next = this.#messages?.next().value, count++) {
       const isEnough = this.#writtenLength >= limits.outputBytesMax / 2 || !this.conversation.introduced;
-      if (this.conversation.backlog || (count > 0 && (isEnough || !scheduler.hasTime))) return count;
+      if (this.#backlog || (count > 0 && (isEnough || !scheduler.hasTime))) return count;
       this.#receive(this.#next);
     }
     const { fault } = this.#frames;

@@ -471,6 +471,21 @@ for (const transport of TRANSPORTS) {
     for (const id of [2, ...ids]) equal((await peer.hear())?.id, id);
   });
 
+  Deno.test(`[P-15] a peer that leaves before its resume is answered is noticed (${transport})`, async () => {
+    const asked = Promise.withResolvers<Parameters<EtcdStore["adoptSession"]>[1]>();
+    class SilentStore extends EtcdStore {
+      override adoptSession(...[, client]: Parameters<EtcdStore["adoptSession"]>): void {
+        asked.resolve(client);
+      }
+    }
+    await using daemon = await startOnEtcd({ Store: SilentStore, flags: ["--hello-timeout", "1h"] });
+    await using peer = await connectRaw(daemon, transport, { hello: false });
+    await peer.say(RESUME);
+    const { isWanted } = await asked.promise;
+    peer.end();
+    await eventually("its session is left where it is", () => !isWanted());
+  });
+
   Deno.test(`[P-86] a peer whose resumes fail is a stranger, who may not send much (${transport})`, async () => {
     await using daemon = await startOnEtcd({});
     await using peer = await connectRaw(daemon, transport, { hello: false });
