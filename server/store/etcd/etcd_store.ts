@@ -98,7 +98,6 @@ import {
   type NoteValue,
   parseBlock,
   parseConversion,
-  parseNote,
   parseRequest,
   requestId,
   type RequestValue,
@@ -1334,13 +1333,12 @@ export class EtcdStore implements Store {
     if (stage !== "active") return stage === "over" && !session.isSilent ? undefined : CANNOT_RESUME;
     // The locks that it lost while no daemon had it, if that was recorded.
     const lost: LostLock[] = [];
-    for (const { at, entry } of this.#mirror.keys.values()) {
-      if (at.section !== "n" || splitId(at.id).session !== id) continue;
-      session.notes.push(entry.key);
-      const note = parseNote(entry.value);
+    for (const key of this.#mirror.notes.get(id) ?? []) {
+      session.notes.push(this.#layout.note(key));
+      const note = this.#mirror.note(key);
       if (!note) continue;
       const { name, token, reason, why } = note;
-      const loss = { lock: splitId(at.id).request, name: withoutSlot(name), token, reason };
+      const loss = { lock: splitId(key).request, name: withoutSlot(name), token, reason };
       lost.push(why === undefined ? loss : { ...loss, why });
     }
     const { terms: { graceMs, sinceMs } } = session;

@@ -140,6 +140,8 @@ export class Mirror {
   readonly layout: Layout;
   /** All keys of the store. */
   readonly keys = new Map<string, Known>();
+  /** The ids in the cluster of the locks that have a {@link note}, by their sessions. */
+  readonly notes = new Map<string, Set<string>>();
   readonly resources = new Map<string, Resource>();
   readonly sessions = new Map<SessionId, KnownSession>();
   /** Locks and waits, by their ids in the cluster. */
@@ -316,6 +318,7 @@ export class Mirror {
     } else if (at.section === "h") fateOf(fates, at.id).holds.push(known);
     else if (at.section === "w") fateOf(fates, at.id).waits.push(known);
     else if (at.section === "c") conversions.push(known);
+    else if (at.section === "n") this.notes.getOrInsert(splitId(at.id).session, new Set()).add(at.id);
     if ("mode" in at) touched.add(at.name);
   }
 
@@ -327,6 +330,11 @@ export class Mirror {
     else if (at.section === "w") fateOf(fates, at.id).isWaitGone = true;
     else if (at.section === "c") conversionsGone.push(key);
     else if (at.section === "s") sessionsGone.push(at.id as SessionId);
+    else if (at.section === "n") {
+      const { session } = splitId(at.id);
+      const notes = this.notes.get(session);
+      if (notes?.delete(at.id) && notes.size === 0) this.notes.delete(session);
+    }
     if ("mode" in at) touched.add(at.name);
   }
 

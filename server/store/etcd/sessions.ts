@@ -71,6 +71,10 @@ export class EtcdSession {
   isResumable = true;
   /** The last attempt to resume it; 0: none. */
   attempt = 0;
+  /** Resolves when etcd knows of that attempt, or to why it does not. */
+  recorded: Promise<Fault | undefined> = Promise.resolve(undefined);
+  /** Whether the work for that has not begun yet. */
+  isRecordNext = false;
   epoch = 0;
   /** The last epoch of a transaction whose answer was lost, and that must not be carried out later. */
   doubtfulEpoch = -1;
@@ -463,20 +467,22 @@ export class EtcdSessions {
     const session = this.all.get(id);
     if (!session) return undefined;
     session.attempt = Math.max(session.attempt, attempt);
-    let fault: Fault | undefined = CANNOT_RESUME;
     const record = async () => {
+      session.isRecordNext = false;
       // The next put of the key has the attempt, too.
       for (const isFull of [false, true]) {
         try {
-          await this.#fence(session, { isFull });
-          return void (fault = undefined);
+          return void await this.#fence(session, { isFull });
         } catch (error) {
           if (!(error instanceof EtcdFault)) throw error;
         }
       }
+      return CANNOT_RESUME;
     };
-    await Promise.race([this.#work.run(record()), this.#work.pause(ANSWER_MS)]);
-    return fault;
+    // One at a time, for all resumes that came before it: they would make each other fail.
+    if (!session.isRecordNext) session.recorded = this.#work.run(session.recorded.then(record));
+    session.isRecordNext = true;
+    return await Promise.race([session.recorded, this.#work.pause(ANSWER_MS).then(() => CANNOT_RESUME)]);
   }
 
   /**

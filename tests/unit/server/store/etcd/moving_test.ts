@@ -483,6 +483,21 @@ Deno.test("[P-16] EtcdStore has all daemons know of a resume at the daemon that 
   ok(adopted && "graceMs" in adopted);
 });
 
+Deno.test("[P-16] [P-86] EtcdStore records many resumes of a session together", async () => {
+  await using stage = new FakeEtcdStage();
+  const [one, two] = openAtFirst(stage);
+  await playOnStores(stage, "a 1 EX -> +a1");
+  const before = stage.etcd.transactions;
+  const resume = (attempt: number) => new Promise((done) => one.resumed("a" as SessionId, attempt, done));
+  const first = resume(1);
+  await eventually("the first is sent", () => stage.etcd.transactions > before);
+  const others = Array.from({ length: 99 }, (_, index) => resume(index + 2));
+  deepEqual(new Set(await Promise.all([first, ...others])), new Set([undefined]));
+  equal(stage.etcd.transactions - before, 2);
+  const refusal = await adopt(two, "d1", 99);
+  match(refusal && "message" in refusal ? refusal.message : "", /not above 100/);
+});
+
 Deno.test("[P-15] EtcdStore knows at a resume that the session was elsewhere, also when it has heard nothing of that", async () => {
   await using stage = new FakeEtcdStage();
   const [one, two] = openAtFirst(stage);
