@@ -68,6 +68,8 @@ export class Session implements Timed {
   readonly secret: Secret | undefined;
   /** When it was opened: monotonic milliseconds. */
   readonly sinceMs: number;
+  /** Whose shares it takes: as at its beginning, also when it is resumed from another address. */
+  readonly account: string;
   /** The terms of its locks, besides their modes. */
   readonly terms = new Map<number, LockTerms>();
   /** The last locks that it lost, for a client that may not have been told. Empty without a grace. */
@@ -103,6 +105,7 @@ export class Session implements Timed {
     this.sinceMs = known.sinceMs;
     this.lastAttempt = known.lastAttempt;
     this.access = known.access;
+    this.account = known.access.account;
     this.listener = known.listener;
     this.transport = known.transport;
     this.#sessions = sessions;

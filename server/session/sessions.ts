@@ -259,7 +259,8 @@ export class Sessions {
     { attempt, access, transport }: ResumeOptions,
   ): Session | undefined | Fault {
     const session = this.#proven(resume, access);
-    if (!session) return undefined;
+    // It may be taken over from another daemon next, which no limit refuses.
+    if (!session) return void this.#makeRoom(access.account);
     const { endedWhy: why } = session;
     if (why !== undefined) return { code: "SESSION_GONE", message: `Cannot resume the session: ${why}` };
     const refusal = overtaken(attempt, session.lastAttempt);
@@ -380,7 +381,7 @@ export class Sessions {
     session.listener = undefined;
     session.dueMs = this.clock.now() + session.graceMs;
     this.#detached.add(session);
-    this.#shares.addPromised(session.access.account);
+    this.#shares.addPromised(session.account);
     this.#left.add(session);
   }
 
@@ -590,7 +591,7 @@ export class Sessions {
   #makeRoom(account: string): string | undefined {
     if (!this.#shares.refusal(account)) return undefined;
     for (const session of this.#left) {
-      if (!(this.#shares.isFull || session.access.account === account) || this.#usedBy(session) > 0) continue;
+      if (!(this.#shares.isFull || session.account === account) || this.#usedBy(session) > 0) continue;
       this.end(session);
       if (!this.#shares.refusal(account)) return undefined;
     }
@@ -603,7 +604,7 @@ export class Sessions {
   }
 
   #disarm(session: Session): void {
-    if (session.dueMs !== Infinity) this.#shares.add(session.access.account, -1);
+    if (session.dueMs !== Infinity) this.#shares.add(session.account, -1);
     this.#left.delete(session);
     this.#detached.remove(session);
     session.dueMs = Infinity;

@@ -11,6 +11,7 @@ import {
 } from "../support/daemon.ts";
 import { openSockets, socketsBackTo } from "../support/descriptors.ts";
 import { eventually, within } from "../support/eventually.ts";
+import { FakeEtcd } from "../support/fake_etcd.ts";
 import { connectRaw, TRANSPORTS } from "../support/raw_peer.ts";
 import { OPCODE, RawWebSocket, webSocketBytes } from "../support/raw_web_socket.ts";
 import { RestPeer } from "../support/rest_peer.ts";
@@ -459,6 +460,22 @@ for (const transport of TRANSPORTS) {
     for (const id of ids.slice(3)) equal((await peer.hear())?.id, id);
   });
 }
+
+Deno.test("[P-90] idle detached sessions make room for those that come from another daemon", async () => {
+  const etcd = new FakeEtcd();
+  await using one = await startOnEtcd({ etcd });
+  await using other = await startOnEtcd({ etcd, run: "other", flags: ["--detached-sessions-max", "2"] });
+  for (let count = 0; count < 10; count++) {
+    await using first = await connectRaw(one, "tcp", { hello: false });
+    const { session, secret } = await first.ask({ id: 1, op: "hello", version: 1, grace: 600_000 });
+    await first.ask({ id: 2, op: "acquire", name: "x" });
+    await first.ask({ id: 3, op: "release", lock: 2 });
+    await using second = await connectRaw(other, "tcp", { hello: false });
+    equal((await second.ask({ ...RESUME, id: 4, resume: { session, secret } })).resumed, true);
+  }
+  await using client = await connect(other.url);
+  await eventually("few are left", async () => (await client.administrator.status()).counts.sessions <= 3);
+});
 
 for (const transport of TRANSPORTS) {
   Deno.test(`[P-86] requests behind a resume wait for its answer, however many they are (${transport})`, async () => {

@@ -79,9 +79,11 @@ export async function startDaemon(
 
 /** Starts a daemon on a cluster in memory; `onEffect` hears what its store says. */
 export function startOnEtcd(
-  { flags = [], etcd = new FakeEtcd(), Store = EtcdStore, onEffect = () => {} }: {
+  { flags = [], etcd = new FakeEtcd(), run = "run", Store = EtcdStore, onEffect = () => {} }: {
     readonly flags?: readonly string[];
     readonly etcd?: FakeEtcd;
+    /** Tells it from other daemons of the cluster. */
+    readonly run?: string;
     readonly Store?: typeof EtcdStore;
     readonly onEffect?: (effect: StoreEffect) => void;
   },
@@ -94,7 +96,7 @@ export function startOnEtcd(
         onEffect(effect);
         effects(effect);
       };
-      return new Store({ ...parts, emit, times, host, calls: etcd.calls(), prefix: "t/", run: "run" });
+      return new Store({ ...parts, emit, times, host, calls: etcd.calls(), prefix: "t/", run });
     },
   });
 }

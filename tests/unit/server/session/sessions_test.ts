@@ -209,6 +209,22 @@ Deno.test("[P-90] an idle detached session makes room for one other, not for all
   equal(bench.sessions.detachedCount, 6);
 });
 
+Deno.test("[P-90] a session that is resumed from another address counts for the one that opened it", () => {
+  using bench = new SessionBench({ detachedSessionsMax: 8 });
+  const at = (account: string) => Object.assign(new PartialAccess("anonymous", "acquire:*"), { account });
+  for (let count = 0; count < 20; count++) {
+    const ear = new Ear();
+    const session = bench.open(new Ear(), GRACE_MS, at("10.0.0.1"));
+    const resume = { session: session.id, secret: session.secret?.tell() ?? "" };
+    equal(
+      bench.sessions.resume(ear, resume, { attempt: 1, access: at("10.0.0.2"), transport: "tcp" }),
+      session,
+    );
+    session.leave(ear);
+  }
+  equal(bench.sessions.detachedCount, 7);
+});
+
 Deno.test("[P-90] one subject has its share of detached sessions, and another one finds room", () => {
   using bench = new SessionBench({ detachedSessionsMax: 8 });
   const [eve, ana] = [new PartialAccess("eve", "acquire:*"), new PartialAccess("ana", "acquire:*")];
