@@ -218,10 +218,10 @@ class TcpConnection extends Connection implements Wire {
         // A peer that sends more requests than it reads answers has to wait; its output does not fill the
         // memory.
         if (this.#written.length >= this.#enough) await this.#sending;
-        // Nor do its requests, while the store has not answered earlier ones. Without any, reading on shows
-        // when it leaves.
-        const backlog = next < lines.length ? this.conversation.backlog : undefined;
-        if (backlog) await backlog;
+        // Nor do its requests, while the store has not answered earlier ones. Behind a resume only a request
+        // waits: the end of the connection has to be noticed.
+        const { backlog, introduced } = this.conversation;
+        if (backlog && (introduced || next < lines.length)) await backlog;
       } while (this.#state === "open" && (next < lines.length || at < count));
       if (count === buffer.length && count < READ_BYTES_MAX) buffer = new Uint8Array(2 * count);
     }

@@ -233,9 +233,10 @@ class WebSocketConnection extends Connection implements Wire {
     else if (this.#socket.isPaused()) this.#socket.resume();
   }
 
-  /** What the next message waits for. A close frame does not: a peer that leaves has to be noticed. */
+  /** What to wait for before reading on. Behind a resume, the end of the connection has to be noticed. */
   get #backlog(): Promise<void> | undefined {
-    return this.#next && this.#next.opcode !== OPCODE.close ? this.conversation.backlog : undefined;
+    const { backlog, introduced } = this.conversation;
+    return introduced || (this.#next && this.#next.opcode !== OPCODE.close) ? backlog : undefined;
   }
 
   /** Resolves when the peer has read enough, or is gone. */
