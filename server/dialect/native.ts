@@ -277,7 +277,10 @@ export class NativeConversation implements Conversation, SessionListener {
         const end = () => {
           this.#session = undefined;
           this.#isOver = true;
+          const { listener } = session;
           this.#byeAnswered = this.#answerEnd(id, session.end(), () => this.#wire.close(CLOSE.normal));
+          // It may have been resumed while its end waited.
+          if (listener !== this) listener?.hangUp("the session was ended by a bye on another connection");
         };
         return this.#options.sessions.store.deferEnd?.(session.id, end) ? undefined : end();
       }

@@ -197,6 +197,8 @@ export class EtcdSessions {
   readonly #listener: SessionsListener;
   readonly #limiter: CallLimiter;
   readonly #leases: LeaseRenewal;
+  /** Those that have ended here, and not yet in etcd. */
+  readonly #ending = new Set<SessionId>();
   readonly #byLease = new Map<number, EtcdSession>();
   /** When the next session may have to be suspended, or given up. */
   #checkDueMs = Infinity;
@@ -293,7 +295,8 @@ export class EtcdSessions {
     const { stage } = session;
     this.#forget(session);
     if (stage === "local") return undefined;
-    return await this.#inTime(this.#end(session, keys));
+    this.#ending.add(session.id);
+    return await this.#inTime(this.#end(session, keys).finally(() => this.#ending.delete(session.id)));
   }
 
   /** Resolves like `ending`, which goes on, or after some seconds to why the session has not ended yet. */
@@ -536,21 +539,20 @@ export class EtcdSessions {
     const endsMs = clock.now() + ANSWER_MS;
     const caller = { session: id, account: client.account };
     const read = () => calls.list({ key, end: `${key}\0`, limit: 1 });
-    let isSent = false;
     for (let attempt = 0; clock.now() < endsMs && !this.#work.isClosed; attempt++) {
       try {
         const [found] = (await this.#limiter.run(read, caller)).entries;
         const value = parseSession(found?.value);
         const isProven = client.isProven(value?.digest ?? "", value?.subject ?? "");
         if (!found || value?.digest === undefined || !isProven || !client.isWanted()) return undefined;
-        // An earlier attempt in this loop may have been carried out, with a lost answer.
-        const isOurs = isSent && value.run === run && value.attempt === client.attempt;
+        if (value.run === run && this.#ending.has(id)) return undefined;
+        // This daemon may have recorded the resume already: in this loop, or while it still had the session.
+        const isOurs = value.run === run && value.attempt === client.attempt;
         const refusal = isOurs ? undefined : overtaken(client.attempt, value.attempt ?? 0);
         if (refusal) return refusal;
         const session = new EtcdSession(id, value.client, { ...value, account: client.account });
         session.attempt = client.attempt;
         session.lease = found.lease;
-        isSent = true;
         const outcome = await this.transact({
           when: [unchanged(key, found.modified)],
           then: [put(key, this.#textOf(session), found.lease)],

@@ -2,7 +2,7 @@ import fc from "fast-check";
 // What only shows when a store takes its time to answer; the rules themselves are proved in
 // tests/conformance/text_lines_test.ts.
 import type { Fault } from "../../../../client/protocol/codes.ts";
-import { deepEqual, equal, ok } from "node:assert/strict";
+import { deepEqual, equal, match, ok } from "node:assert/strict";
 import type { ErrorAnswer, HelloAnswer, PingAnswer } from "../../../../client/protocol/messages.ts";
 import type { Wire } from "../../../../server/dialect/conversation.ts";
 import { COMMAND, LegacyConversation } from "../../../../server/dialect/legacy.ts";
@@ -347,6 +347,19 @@ Deno.test("[P-15] NativeConversation resumes a session when the store has made s
   answer();
   equal(ask({ op: "ping", id: 4 }).id, 4);
   equal(bench.sessions.counts.resumed, 1);
+});
+
+Deno.test("[P-15] NativeConversation closes a connection that has resumed a session whose bye waited", () => {
+  using bench = new SessionBench();
+  const store: Store = bench.store;
+  const [first, second] = [talk(bench), talk(bench)];
+  const { secret, session } = first({ op: "hello", version: 1, grace: 1_000 });
+  let end = () => {};
+  store.deferEnd = (_session, given) => Boolean(end = given);
+  first({ op: "bye", id: 2 });
+  equal(second({ op: "hello", version: 1, resume: { session, secret }, id: 3 }).id, 3);
+  end();
+  match(JSON.stringify(second({ op: "ping", id: 4 })), /"push":"closing".*ended by a bye/);
 });
 
 Deno.test("[P-18] NativeConversation says nothing of it on a store that always vouches", () => {

@@ -483,6 +483,28 @@ Deno.test("[P-16] EtcdStore has all daemons know of a resume at the daemon that 
   ok(adopted && "graceMs" in adopted);
 });
 
+Deno.test("[P-16] EtcdStore takes a session back for a resume that it has recorded before it let it go", async () => {
+  await using stage = new FakeEtcdStage();
+  const [one] = openAtFirst(stage);
+  await playOnStores(stage, "a 1 EX -> +a1");
+  await new Promise((resolve) => one.resumed("a" as SessionId, 7, resolve));
+  one.leaveSession("a" as SessionId);
+  const adopted = await adopt(one, "d1", 7);
+  ok(adopted && "graceMs" in adopted);
+});
+
+Deno.test("[P-15] [I-12] EtcdStore does not take a session back that it is about to end in etcd", async () => {
+  await using stage = new FakeEtcdStage();
+  const [one] = openAtFirst(stage);
+  await playOnStores(stage, "a 1 EX -> +a1");
+  stage.etcd.fate = ({ then }) =>
+    then.some((operation) => operation.do === "delete") ? "request-lost" : "fine";
+  void one.endSession("a" as SessionId);
+  const adopted = await adopt(one, "d1");
+  stage.etcd.fate = () => "fine";
+  equal(adopted, undefined);
+});
+
 Deno.test("[P-16] [P-86] EtcdStore records many resumes of a session together", async () => {
   await using stage = new FakeEtcdStage();
   const [one, two] = openAtFirst(stage);
