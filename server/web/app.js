@@ -94,6 +94,8 @@ class Page {
     this.#search.addEventListener("input", () => this.#searched());
     addEventListener("hashchange", () => this.#arrived());
     document.addEventListener("visibilitychange", () => this.#seen(document.visibilityState === "visible"));
+    // A page that is left may be kept for the way back, with its connection, and without running timers.
+    addEventListener("pagehide", () => this.#follower.stop());
   }
 
   /**

@@ -48,7 +48,9 @@ export function findChromium(): string | undefined {
  * browser go on writing into it for a moment after the browser itself has ended.
  */
 export async function openBrowser(executablePath: string): Promise<BrowserContext & AsyncDisposable> {
-  return await openContext(await chromium.launch({ executablePath, args: ARGUMENTS }));
+  // Users have this cache.
+  const ignoreDefaultArgs = ["--disable-back-forward-cache"];
+  return await openContext(await chromium.launch({ executablePath, args: ARGUMENTS, ignoreDefaultArgs }));
 }
 
 async function openContext(browser: Browser): Promise<BrowserContext & AsyncDisposable> {

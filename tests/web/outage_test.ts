@@ -3,6 +3,7 @@ import { equal } from "node:assert/strict";
 import { connect } from "../../mod.ts";
 import { openBrowser } from "../runtimes/browser.ts";
 import { startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
+import { eventually } from "../support/eventually.ts";
 import { RestPeer } from "../support/rest_peer.ts";
 import { chromium, Visit } from "./visit.ts";
 
@@ -64,5 +65,24 @@ Deno.test({
     await seen.shows("#draining", "leaves service");
     await seen.shows("#lock-rows", "held");
     await seen.check();
+  },
+});
+
+Deno.test({
+  name: "web page: is no session while the browser keeps it for the way back, and is live again then",
+  ignore,
+  async fn() {
+    using directory = temporaryDirectory();
+    await using daemon = await startDaemonProcess(directory.path, ["--event-replay", "0"]);
+    await using browser = await openBrowser(chromium!);
+    await using client = await connect(daemon.url);
+    const seen = await Visit.open(browser, daemon.httpPort);
+    await seen.live();
+    const hasSessions = async (count: number) =>
+      (await client.administrator.status()).counts.sessions === count;
+    await seen.page.goto(`http://127.0.0.1:${daemon.httpPort}/livez`);
+    await eventually("its session has ended", () => hasSessions(1));
+    await seen.page.evaluate("history.back()");
+    await eventually("it has a new one", () => hasSessions(2));
   },
 });
