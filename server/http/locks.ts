@@ -74,8 +74,8 @@ interface Entry extends HttpLock {
   readonly account: string;
   readonly replay: string | undefined;
   readonly onEnd: (() => void) | undefined;
-  /** The number of requests that wait for it. */
-  askers: number;
+  /** Wakes the requests that wait for it. Waiting for `granted` would keep those whose clients have left. */
+  readonly askers: Set<() => void>;
   wasGranted: boolean;
   hasEnded: boolean;
 }
@@ -109,15 +109,20 @@ export class HttpLocks {
     if (asked.session !== undefined && key !== undefined) await this.#continue(asked.session, key, caller);
     const entry = this.#repeated(asked, asker) ?? this.#begin(asked, asker);
     const waits = entry.session.awaits(entry.request);
-    entry.askers++;
-    let isAsking = true;
+    const { promise: woken, resolve: wake } = Promise.withResolvers<void>();
+    entry.askers.add(wake);
     const leave = () => {
-      if (isAsking) this.#leave(entry);
-      isAsking = false;
+      if (entry.askers.delete(wake)) this.#leave(entry);
+      wake();
     };
     if (signal.aborted) leave();
     signal.addEventListener("abort", leave);
     try {
+      if (waits) await woken;
+      // It goes on for others.
+      if (!entry.hasEnded && entry.session.awaits(entry.request)) {
+        throw new Refusal({ code: "CANCELLED", message: "Stopped waiting: the client has left" });
+      }
       await entry.granted;
       // If the client disconnected just before the grant, that is reported within the next turn of the event
       // loop.
@@ -127,7 +132,7 @@ export class HttpLocks {
       if (waits) await this.#parts.serve(httpShare(caller.account), () => {}, ANSWER_MS);
       signal.removeEventListener("abort", leave);
     }
-    if (isAsking) entry.askers--;
+    entry.askers.delete(wake);
     if (entry.hasEnded) throw entry.session.ending ?? notHeld(entry.id);
     return entry;
   }
@@ -252,7 +257,7 @@ export class HttpLocks {
     granted.then(({ fenced: [{ value }] }) => {
       entry.value = value;
       entry.wasGranted = true;
-    }, () => this.#forget(entry));
+    }, () => this.#forget(entry)).then(() => entry.askers.forEach((wake) => wake()));
     return entry;
   }
 
@@ -264,7 +269,7 @@ export class HttpLocks {
       ...parts,
       id: `${session.id}.${request}`,
       value: undefined,
-      askers: 0,
+      askers: new Set<() => void>(),
       wasGranted: false,
       hasEnded: false,
     };
@@ -352,8 +357,7 @@ export class HttpLocks {
 
   /** Handles the end of a request that waited for the lock. */
   #leave(entry: Entry): void {
-    entry.askers--;
-    if (entry.askers > 0 || entry.hasEnded) return;
+    if (entry.askers.size > 0 || entry.hasEnded) return;
     // The lock is held: the client may repeat the request, and then finds it.
     if (entry.replay !== undefined && !entry.session.awaits(entry.request)) return;
     entry.session.cancel(entry.request);

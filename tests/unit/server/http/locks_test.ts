@@ -17,7 +17,7 @@ import {
 import { Refusal } from "../../../../server/http/problem.ts";
 import type { RestAcquire } from "../../../../server/http/request.ts";
 import { OPEN_ACCESS } from "../../../../server/session/access.ts";
-import { eventually } from "../../../support/eventually.ts";
+import { eventually, within } from "../../../support/eventually.ts";
 import { PartialAccess } from "../../../support/partial_access.ts";
 import { Ear, SessionBench } from "../../../support/session_bench.ts";
 
@@ -127,6 +127,8 @@ Deno.test("[H-9] a wait goes on while one of its clients is there", async () => 
   const asks = ["one", "two", "three"].map(() => bench.ask({ idempotencyKey: "k" }));
   asks[0]?.leave();
   asks[2]?.leave();
+  // Else any number of them would stay in memory.
+  await rejects(within("the end of a request that has left", asks[0]!.lock), refusedAs("CANCELLED"));
   equal(bench.store.waiterCount, 1);
   holder.do({ id: 2, op: "release", lock: 1 });
   const lock = await asks[1]?.lock;
