@@ -69,6 +69,20 @@ export class BackgroundWork {
 }
 
 /**
+ * Returns a function that gives the result of a `call` that begins after it was called. One runs at a time,
+ * and all who come meanwhile share the next: so no number of requests makes calls pile up.
+ */
+export function batched<T>(call: () => Promise<T>): () => Promise<T> {
+  let last: Promise<unknown> = Promise.resolve();
+  let next: Promise<T> | undefined;
+  const begin = () => {
+    next = undefined;
+    return call();
+  };
+  return () => last = next ??= last.then(begin, begin);
+}
+
+/**
  * Limits how much work of one kind is done before the daemon's sockets have a turn. Otherwise each answer of
  * etcd would begin more work, and the requests of clients would not be read.
  */

@@ -88,8 +88,17 @@ import {
   type Store,
   type StoreEffect,
 } from "../store.ts";
-import { BackgroundWork, Quota } from "./background.ts";
-import { type EtcdCalls, EtcdFault, get, type Outcome, put, remove, unchanged } from "./calls.ts";
+import { BackgroundWork, batched, Quota } from "./background.ts";
+import {
+  type EtcdCalls,
+  EtcdFault,
+  get,
+  type Outcome,
+  put,
+  remove,
+  type Transaction,
+  unchanged,
+} from "./calls.ts";
 import {
   type BlockValue,
   grantedValue,
@@ -228,9 +237,11 @@ export class EtcdStore implements Store {
   readonly #unanswered = new Shares("unanswered commands", UNANSWERED_MAX);
   /** The names of the locks and waits of each account. */
   readonly #used: Shares;
-  /** The last probe that has begun, and the one that follows it: see {@link EtcdStore.#probe}. */
-  #lastProbe = Promise.resolve(true);
-  #nextProbe: Promise<boolean> | undefined;
+  readonly #probe = batched(() => this.#isCurrent());
+  readonly #writeBarrier = batched(() => {
+    const write = { when: [], then: [put(this.#layout.barrier, "")], otherwise: [] };
+    return this.#sessions.transact(write, { account: "all reads" });
+  });
   readonly #promotions = new Shares("promotions", PROMOTIONS_MAX);
   /** Names at which further waits could be granted after the present ones, by the account of the next. */
   readonly #crowded = new Map<string, Set<string>>();
@@ -399,7 +410,7 @@ export class EtcdStore implements Store {
       if (!isTry && !queued) return await this.#ask(request, taken, { onlyWaits: true });
       if (hasChoice || !this.#blocked(request, "BUSY").blockedBy?.length) {
         // The mirror never reaches a revision that another program has written.
-        if (!await this.reached(revision, BLOCKER_MS) && hasChoice) await this.#catchUp(session.id);
+        if (!await this.reached(revision, BLOCKER_MS) && hasChoice) await this.#catchUp();
       }
       const others = refuseSlots(this.#mirror.resources, wanted, () => true);
       if (others) return void this.#refuse(request, refused(wanted, others.code, others.message));
@@ -757,10 +768,12 @@ export class EtcdStore implements Store {
     const note: NoteValue = { reason: "broken", why, name, token, by };
     const reply = this.#owe(command, `break ${name}`);
     const tried: TriedBreaks = new Map();
+    const isWanted = () => !reply.isGiven && !reply.asker?.isSilent && !this.#work.isClosed;
+    const send = (plan: Transaction) => this.#sessions.transactIf(isWanted, plan, reply.asker?.caller);
     const breakLocks = async () => {
-      for (let attempt = 0; !reply.isGiven && !this.#work.isClosed; attempt++) {
+      for (let attempt = 0; isWanted(); attempt++) {
         try {
-          const effect = await this.#break(command, note, tried);
+          const effect = await this.#break(command, { note, tried, send });
           if (effect) return this.#give(reply, effect);
         } catch (error) {
           if (!(error instanceof EtcdFault)) throw error;
@@ -773,14 +786,18 @@ export class EtcdStore implements Store {
   }
 
   /** Undefined: a lock has changed meanwhile, so the name has to be checked again. */
-  async #break(command: Break, note: NoteValue, tried: TriedBreaks): Promise<Effect | undefined> {
+  async #break(command: Break, { note, tried, send }: {
+    readonly note: NoteValue;
+    readonly tried: TriedBreaks;
+    readonly send: (plan: Transaction) => Promise<Outcome | undefined>;
+  }): Promise<Effect | undefined> {
     const { session, request, name, token } = command;
     // Locks in NL exclude no other lock, so they are skipped.
     const heldOf = () =>
       resourcesOf(this.#mirror.resources, name).flatMap(({ held }) => [...held]).filter(({ mode }) =>
         mode !== "NL"
       );
-    await this.#catchUp(session);
+    await this.#catchUp();
     const meant = heldOf().filter((place) => place.token === token);
     for (const place of meant) {
       const { request: { session: { id }, places }, mode } = place;
@@ -796,12 +813,10 @@ export class EtcdStore implements Store {
       const names = created.map(({ name }) => name);
       const lease = this.#mirror.sessions.get(id)?.lease ?? 0;
       const plan = this.#transactions.break({ key, mode, names, paths, places: created }, lease, note);
-      if (!(await this.#sessions.transact(plan, this.#sessions.all.get(session)?.caller)).succeeded) {
-        return undefined;
-      }
+      if (!(await send(plan))?.succeeded) return undefined;
       attempt.isDone = true;
     }
-    if (meant.length > 0) await this.#catchUp(session);
+    if (meant.length > 0) await this.#catchUp();
     // After a lost answer the note tells. It is gone when the holder's session has ended.
     const parties = [...tried].filter(([key, { isDone }]) => isDone || this.#mirror.note(key)?.by === note.by)
       .map(([, { party }]) => party);
@@ -813,9 +828,8 @@ export class EtcdStore implements Store {
   }
 
   /** Brings the mirror to the present state of etcd: waits until it reports a new write. */
-  async #catchUp(session: SessionId): Promise<void> {
-    const write = { when: [], then: [put(this.#layout.barrier, "")], otherwise: [] };
-    const { revision } = await this.#sessions.transact(write, this.#sessions.all.get(session)?.caller);
+  async #catchUp(): Promise<void> {
+    const { revision } = await this.#writeBarrier();
     await this.reached(revision);
   }
 
@@ -1102,7 +1116,7 @@ export class EtcdStore implements Store {
       // Its time may have ended before etcd answered.
       if (!outcome || outcome.succeeded) return outcome !== undefined && lock.state === "held";
       // A conversion that waited may have been done since: then the lock has other keys.
-      if (lock.conversion?.reply.isGiven === false) await this.#catchUp(lock.session.id);
+      if (lock.conversion?.reply.isGiven === false) await this.#catchUp();
       this.#finishIfConverted(lock);
       if (lock.conversion?.reply.isGiven) await this.#takeConversionBack(lock.conversion);
       if (lock.place.created === created) return false;
@@ -1667,17 +1681,10 @@ export class EtcdStore implements Store {
   }
 
   /**
-   * Resolves to whether a member has answered a call that began after this one, and the mirror has all writes
-   * of this daemon. All reads that wait for it share the call. The member that the mirror follows may hang: a
-   * call that it does not answer in time makes the mirror follow another one.
+   * Resolves to whether a member has answered a call, and the mirror has all writes of this daemon. The
+   * member that the mirror follows may hang: a call that it does not answer in time makes the mirror follow
+   * another one.
    */
-  #probe(): Promise<boolean> {
-    return this.#nextProbe ??= this.#lastProbe.then(() => {
-      this.#nextProbe = undefined;
-      return this.#lastProbe = this.#isCurrent();
-    });
-  }
-
   async #isCurrent(): Promise<boolean> {
     try {
       const read = { when: [], then: [get(this.#layout.barrier)], otherwise: [] };

@@ -26,7 +26,7 @@ import type { Clock } from "../../base/clock.ts";
 import { Heap, type Timed } from "../../base/deadlines.ts";
 import type { SessionId } from "../../lock/commands.ts";
 import { overtaken, type SessionTerms } from "../store.ts";
-import { type BackgroundWork, CallLimiter, type CallPriority } from "./background.ts";
+import { type BackgroundWork, batched, CallLimiter, type CallPriority } from "./background.ts";
 import {
   type EtcdCalls,
   EtcdFault,
@@ -71,10 +71,8 @@ export class EtcdSession {
   isResumable = true;
   /** The last attempt to resume it; 0: none. */
   attempt = 0;
-  /** Resolves when etcd knows of that attempt, or to why it does not. */
-  recorded: Promise<Fault | undefined> = Promise.resolve(undefined);
-  /** Whether the work for that has not begun yet. */
-  isRecordNext = false;
+  /** Tells etcd of that attempt; resolves to why that failed. */
+  record: (() => Promise<Fault | undefined>) | undefined;
   epoch = 0;
   /** The last epoch of a transaction whose answer was lost, and that must not be carried out later. */
   doubtfulEpoch = -1;
@@ -448,6 +446,16 @@ export class EtcdSessions {
     return this.#limiter.run(() => this.#send(transaction), caller);
   }
 
+  /** The same for a command of a session; resolves to undefined if it is no longer wanted in its turn. */
+  transactIf(
+    isWanted: () => boolean,
+    transaction: Transaction,
+    caller?: CallPriority,
+  ): Promise<Outcome | undefined> {
+    const send = async () => isWanted() ? await this.#send(transaction) : undefined;
+    return this.#limiter.run(send, { ...caller, endsWithSession: true });
+  }
+
   async #send(transaction: Transaction): Promise<Outcome> {
     try {
       const outcome = await this.#options.calls.transact(transaction);
@@ -471,7 +479,6 @@ export class EtcdSessions {
     if (!session) return undefined;
     session.attempt = Math.max(session.attempt, attempt);
     const record = async () => {
-      session.isRecordNext = false;
       // The next put of the key has the attempt, too.
       for (const isFull of [false, true]) {
         try {
@@ -482,10 +489,9 @@ export class EtcdSessions {
       }
       return CANNOT_RESUME;
     };
-    // One at a time, for all resumes that came before it: they would make each other fail.
-    if (!session.isRecordNext) session.recorded = this.#work.run(session.recorded.then(record));
-    session.isRecordNext = true;
-    return await Promise.race([session.recorded, this.#work.pause(ANSWER_MS).then(() => CANNOT_RESUME)]);
+    // Several at a time would make each other fail.
+    session.record ??= batched(() => this.#work.run(record()));
+    return await Promise.race([session.record(), this.#work.pause(ANSWER_MS).then(() => CANNOT_RESUME)]);
   }
 
   /**

@@ -566,6 +566,29 @@ Deno.test("[P-43] EtcdStore does not carry out later what it has refused, since 
   equal(stage.etcd.transactions - before, 2, "the renewal that was under way, and its fence");
 });
 
+Deno.test("[P-86] EtcdStore asks etcd once for many breaks of a name that nobody holds", async () => {
+  await using stage = new FakeEtcdStage({ daemons: 1 });
+  await playOnStores(stage, "a 1 EX -> +a1");
+  const before = stage.etcd.transactions;
+  for (let request = 2; request < 502; request++) {
+    stage.home("a").break({ session: "a" as SessionId, request, name: "y", token: 1, reason: "r" }, 0);
+  }
+  await stage.settle();
+  equal(said(stage).filter((each) => each.endsWith("NOT_HELD")).length, 500);
+  equal(stage.etcd.transactions - before, 1);
+});
+
+Deno.test("[P-86] EtcdStore drops the breaks of a session that has ended before their turn", async () => {
+  await using stage = new FakeEtcdStage({ daemons: 1 });
+  await playOnStores(stage, "a 1 EX -> +a1\nb 1 EX y -> +b1");
+  const [store, session] = [stage.home("a"), "a" as SessionId];
+  const token = store.holdingOf("b" as SessionId, 1)!.token;
+  store.break({ session, request: 2, name: "y", token, reason: "r" }, 0);
+  void store.endSession(session, 0);
+  await stage.settle();
+  equal(store.locksOf("b" as SessionId), 1);
+});
+
 /** Has session `a` of the first store ask for locks, and returns that store. */
 function askMany(stage: FakeEtcdStage, wishes: readonly Pick<Acquire, "names" | "mode" | "waitMs">[]) {
   const [store, session] = [stage.stores[0]!, "a" as SessionId];
