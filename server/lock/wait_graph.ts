@@ -29,6 +29,8 @@ export type Cycle = readonly CycleStep[] | "too long";
 
 /** How many locks and waits are searched at most, so that no wait stops the daemon for long. */
 export const SEARCHED_MAX = 20_000;
+/** The same for each wait of a queue that goes on after a restart, where only its place can close a cycle. */
+const SEARCHED_AGAIN_MAX = 1_000;
 
 type Actor = LockRequest | string;
 
@@ -54,20 +56,21 @@ export function findCycleThrough(request: LockRequest): Cycle | undefined {
   const isInTheWay = (place: Place) =>
     isWanted(place) && (places.length > 1 || place.resource.queue?.modes !== MODE_BIT[place.mode]);
   if (owner === undefined || hasChoice(request)) return undefined;
-  return places.some(isInTheWay) || canBeWaitedFor(request)
-    ? searchFrom([request], actorOf(request))
-    : undefined;
+  if (canBeWaitedFor(request)) return searchFrom([request], actorOf(request));
+  if (!places.some(isInTheWay)) return undefined;
+  const cycle = searchFrom([request], actorOf(request), SEARCHED_AGAIN_MAX);
+  return cycle === "too long" ? undefined : cycle;
 }
 
 /** Searches for a way from some waits of the actor `goal` back to it, breadth first. */
-function searchFrom(frontier: Waiter[], goal: Actor): Cycle | undefined {
+function searchFrom(frontier: Waiter[], goal: Actor, most = SEARCHED_MAX): Cycle | undefined {
   const seen = new Set<Actor>();
   const steps = new Map<Waiter, { readonly from: Waiter; readonly blocker: Place }>();
   const walk = new BlockerWalk();
   for (const waiter of frontier) {
-    if (walk.count + frontier.length > SEARCHED_MAX) return "too long";
+    if (walk.count + frontier.length > most) return "too long";
     for (const blocker of walk.of(waiter)) {
-      if (walk.count + frontier.length > SEARCHED_MAX) return "too long";
+      if (walk.count + frontier.length > most) return "too long";
       const actor = actorOf(blocker.request);
       if (actor === goal) return trace({ waiter, blocker }, steps);
       if (seen.has(actor)) continue;

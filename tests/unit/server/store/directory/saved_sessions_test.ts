@@ -1308,6 +1308,27 @@ for (const others of [[], ["else"]]) {
   );
 }
 
+Deno.test("[P-33] a wait goes on after a restart, however many are before it", () => {
+  using bench = new StoreBench();
+  const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
+  one.grant(1, "EX", GRACED);
+  // A session may have a hundred waits.
+  const sessions = Array.from({ length: 54 }, (_, index) => `w${index}` as SessionId);
+  for (const session of sessions) {
+    one.store.openSession(session, undefined, bench.nowMs, { graceMs: GRACE_MS });
+    const owner = session === sessions.at(-1) ? "o" : undefined;
+    for (let request = 1; request <= (owner ? 1 : 100); request++) {
+      const mode = request === 1 ? "PR" : "EX";
+      one.store.acquire({ session, request, names: ["x"], mode, waitMs: Infinity, owner }, bench.nowMs);
+    }
+  }
+  one.work();
+  one.kill();
+  for (const session of ["g", ...sessions]) ok(other.adopt(session));
+  bench.pass(1);
+  equal(other.store.waiterCount, 5_301);
+});
+
 onEach("[I-9] circles that continued waits close have one victim each, some in each turn", (saves) => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(saves), bench.daemon(saves)];
