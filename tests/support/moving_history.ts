@@ -241,7 +241,12 @@ function hear(
     believe(player, effect.request, { name: effect.fenced[0].name, mode: effect.mode }, { players, wrong });
   } else if (effect.type === "converted") {
     const belief = player.beliefs.get(effect.lock);
-    if (belief) believe(player, effect.lock, { ...belief, mode: effect.mode }, { players, wrong });
+    if (!belief) return;
+    const told = { ...belief, mode: effect.mode };
+    // After a move, a convert may follow one that still waited: if it is refused, the lock has that mode.
+    const [next] = player.converts.entries().find(([, { lock }]) => lock === effect.lock) ?? [];
+    if (next === undefined) believe(player, effect.lock, told, { players, wrong });
+    else player.converts.set(next, { lock: effect.lock, belief: told });
   } else if (effect.type === "refused") {
     if (effect.code === "NOT_HELD") player.beliefs.delete(converted);
     else if (before && player.beliefs.has(converted)) believe(player, converted, before, { players, wrong });
