@@ -398,6 +398,14 @@ export class GobRequests {
   }
 }
 
+/** Parses a stream of gob with one request, as a WebSocket has it in a frame; undefined for any other. */
+export function readGobRequest(stream: Uint8Array): string | undefined {
+  if (stream.length > MESSAGE_BYTES_MAX) return undefined;
+  const requests = new GobRequests();
+  const [request, another] = requests.push(stream);
+  return another === undefined && !requests.fault ? request : undefined;
+}
+
 /** What comes before the first answer of a stream. */
 const DEFINITIONS = [
   message(definition(TYPE.answer, "LockResponse", ANSWER_FIELDS)),

@@ -105,7 +105,7 @@ export function examineDirectory(options: ExaminationOptions): Finding[] {
     const isUnfit = onNfs.some(({ verdict }) => verdict === "fail");
     const tried = isUnfit ? [] : tryDirectory(calls, trialPath, rival);
     // Advice on its files is for the owner that it has now, and would undo that on the directory.
-    const isClosed = tried.some(({ advice }) => advice === LET_IN);
+    const isClosed = tried.some(({ check, verdict }) => check === "writing" && verdict === "fail");
     return [
       ...judgeKernel(calls, fd),
       ...onNfs,
@@ -122,16 +122,29 @@ export function examineDirectory(options: ExaminationOptions): Finding[] {
 const SLEEPER = new Int32Array(new SharedArrayBuffer(4));
 const GIVE = "give it to the user that the daemon runs as";
 const LET_IN = `${GIVE}: chown -R USER DIRECTORY/; if a group shares it: usermod -aG GROUP USER`;
+const ANOTHER = "name a directory with --directory";
+const ADVICE: { readonly [C in ErrnoClass]?: string } = {
+  permission: LET_IN,
+  space: "make room: on the disk, in the quota, or among the inodes",
+  gone: "make the directory, and leave it where it is",
+  descriptors: "raise the limit of open files",
+};
+
+function adviceOn(errno: number): string {
+  return ADVICE[errnoClass(errno)] ?? "see what the kernel log says of the disk";
+}
 
 function cannotOpen(directory: string, errno: number): Finding {
-  return findings("directory").fail(
-    `cannot open ${directory}: ${errno === ERRNO.ENOTDIR ? "no directory" : errnoName(errno)}`,
-    errno === ERRNO.ENOENT
-      ? `make it: mkdir -p ${directory}`
-      : errno === ERRNO.EACCES
-      ? `${LET_IN}; that user must be able to enter the folders above it, too`
-      : "name a directory with --directory",
-  );
+  const advice: Record<number, string> = {
+    [ERRNO.ENOENT]: `make it: mkdir -p ${directory}`,
+    [ERRNO.EACCES]: `${LET_IN}; that user must be able to enter the folders above it, too`,
+    [ERRNO.ENOTDIR]: ANOTHER,
+    [ERRNO.ELOOP]: ANOTHER,
+    [ERRNO.ENAMETOOLONG]: ANOTHER,
+    [ERRNO.ESTALE]: "mount it again: its server no longer knows it",
+  };
+  const why = errno === ERRNO.ENOTDIR ? "no directory" : errnoName(errno);
+  return findings("directory").fail(`cannot open ${directory}: ${why}`, advice[errno] ?? adviceOn(errno));
 }
 
 /** Finds a link in place of one of the daemon's folders: root would make and delete files where it leads. */
@@ -378,13 +391,6 @@ function tryWriting(calls: FileCalls, fd: number): Finding {
   return judgeWriting(undefined);
 }
 
-const WRITING_ADVICE: { readonly [C in ErrnoClass]?: string } = {
-  permission: LET_IN,
-  space: "make room: on the disk, in the quota, or among the inodes",
-  gone: "make the directory, and leave it where it is",
-  descriptors: "raise the limit of open files",
-};
-
 /**
  * Judges whether files can be created, written, synced and removed there; `errno` is the error of the call
  * `verb`.
@@ -395,10 +401,9 @@ export function judgeWriting(
   const { ok, warn, fail } = findings("writing");
   if (!failure) return ok("files can be made, written, synced and removed");
   const { verb, errno } = failure;
-  const kind = errnoClass(errno);
-  const advice = WRITING_ADVICE[kind] ?? "see what the kernel log says of the disk";
   // Names that have a file can be locked without room, and locks of before a restart go on.
-  return (kind === "space" ? warn : fail)(`cannot ${verb} a file: ${errnoName(errno)}`, advice);
+  const judge = errnoClass(errno) === "space" ? warn : fail;
+  return judge(`cannot ${verb} a file: ${errnoName(errno)}`, adviceOn(errno));
 }
 
 /** Tries two descriptors of one process, which these locks treat like two processes. */

@@ -27,7 +27,7 @@ import {
   type Converse,
   type Wire,
 } from "../dialect/conversation.ts";
-import { GobAnswers, GobRequests } from "../dialect/legacy.ts";
+import { GobAnswers, readGobRequest } from "../dialect/legacy.ts";
 import { Connection, type Connections, PIECE_BYTES } from "./connections.ts";
 
 /**
@@ -282,7 +282,7 @@ class WebSocketConnection extends Connection implements Wire {
       const message = "Cannot read the frame: it is binary, and frames are text";
       return this.conversation.fail({ code: "BAD_REQUEST", message }, CLOSE.unsupportedData);
     }
-    const frame = this.#speaksGob ? new GobRequests().push(payload)[0] : textOf(payload);
+    const frame = this.#speaksGob ? readGobRequest(payload) : textOf(payload);
     if (frame === undefined) {
       const message = `Cannot read the frame: it is no ${this.#speaksGob ? "gob" : "UTF-8"}`;
       const code = this.#speaksGob ? CLOSE.unsupportedData : CLOSE.invalidText;

@@ -152,6 +152,23 @@ Deno.test("[L-13] a WebSocket that is asked in gob answers in gob, and in JSON w
   }
 });
 
+Deno.test("[L-14] a binary frame that has more than one request is not carried out, but closed", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path);
+  const one = bytesOf(VECTORS.find(({ name }) => name === "the longest lock name")!);
+  const definition = one.subarray(0, one[0]! + 1);
+  const frames = {
+    "several requests": bytesOf(SESSION),
+    "a request and noise": Uint8Array.of(...one, 3, 0xff, 0x82, 0),
+    "hundreds of definitions": Uint8Array.from([...Array(600).fill([...definition]).flat(), ...one]),
+  };
+  for (const [what, payload] of Object.entries(frames)) {
+    using peer = await RawWebSocket.connect(daemon, "/distrilock");
+    await peer.write(webSocketBytes({ opcode: OPCODE.binary, payload }));
+    deepEqual(await peer.hearToEnd(), { messages: [], status: 1003 }, what);
+  }
+});
+
 Deno.test("[L-14] a stream of gob that is no request is answered as a bad one, and closed", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);

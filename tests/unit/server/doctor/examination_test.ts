@@ -120,6 +120,18 @@ Deno.test("examineDirectory stops at what is no directory", () => {
   match(examineDirectory(options(libc, `${directory.path}/file`))[0]!.text, /no directory/);
 });
 
+Deno.test("examineDirectory advises on why the directory cannot be opened", () => {
+  using libc = Libc.open();
+  const adviceOn = (errno: number) => {
+    const calls = lying(libc, { openForReading: () => -errno });
+    return examineDirectory({ ...options(libc, "/locks"), calls })[0]!.advice!;
+  };
+  match(adviceOn(ERRNO.EIO), /kernel log/);
+  match(adviceOn(ERRNO.EMFILE), /limit of open files/);
+  match(adviceOn(ERRNO.ESTALE), /mount it again/);
+  match(adviceOn(ERRNO.ELOOP), /--directory/);
+});
+
 Deno.test("examineDirectory compares the clock with a ledger that is there", () => {
   using directory = temporaryDirectory();
   using libc = Libc.open();
