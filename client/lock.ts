@@ -450,10 +450,14 @@ class SessionLock implements Lock {
     return { names, mode, token, guarantee, held, expires };
   }
 
-  /** Returns the text for a console: `Lock { name: "a", mode: "EX", token: 7, held: true }`. */
-  [INSPECT](_depth: number, options: object, inspect: (value: object, options: object) => string): string {
+  /**
+   * Returns the text for a console: `Lock { name: "a", mode: "EX", token: 7, held: true }`. Some test runners
+   * pass no `inspect`.
+   */
+  [INSPECT](_depth: number, options: object, inspect?: (value: object, options: object) => string): string {
     const { name, mode, token, held } = this;
-    return `Lock ${inspect({ name, mode, token, held }, options)}`;
+    const shown = { name, mode, token, held };
+    return `Lock ${inspect?.(shown, options) ?? JSON.stringify(shown)}`;
   }
 
   async [Symbol.asyncDispose](): Promise<void> {

@@ -378,7 +378,7 @@ export function readTextLine(line: string): TextCommand | TextFault {
   }
   const nonceFault = faultOf("nonce", nonce);
   if (nonceFault !== undefined) return faulty("nonce", nonce, NO_NONCE, nonceFault);
-  let [accessKey, lock, timeoutMs, fence] = ["", "", 0, 0];
+  let [accessKey, lock, timeoutMs, fence] = ["", "", 0, UNKNOWN_FENCE];
   for (const [index, field] of fields.entries()) {
     const value = values[index] as string;
     const fault = faultOf(field, value);
@@ -386,7 +386,7 @@ export function readTextLine(line: string): TextCommand | TextFault {
     if (field === "access-key") accessKey = value;
     else if (field === "lock") lock = lockNameOf(value);
     else if (field === "timeout") timeoutMs = Math.min(Math.max(Number(value), LIFE_MS_MIN), LIFE_MS_MAX);
-    else if (field === "fence") fence = Number(value);
+    else if (field === "fence" && Number.isSafeInteger(Number(value))) fence = Number(value);
   }
   // A copy: a part of a string keeps all of it in memory, for as long as a wait or a lock lasts.
   return JSON.parse(JSON.stringify({ verb, nonce, accessKey, lock, timeoutMs, fence }));
@@ -408,8 +408,8 @@ function faultOf(field: Field | "nonce", value: string): string | undefined {
       // However long: it means the longest time that a lock can have.
       return /^\d+$/.test(value) ? undefined : "it is not a number of ms";
     case "fence":
-      if (/^\d{1,16}$/.test(value) && Number.isSafeInteger(Number(value))) return undefined;
-      return "it is not a fencing token";
+      // Also one that no lock can have, like a program's -1 for none: a fault would end all its locks.
+      return /^-?\d+$/.test(value) ? undefined : "it is not a fencing token";
   }
 }
 

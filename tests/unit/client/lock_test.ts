@@ -3,7 +3,7 @@
  *
  * @module
  */
-import { deepEqual, equal, ok, rejects, throws } from "node:assert/strict";
+import { deepEqual, equal, match, ok, rejects, throws } from "node:assert/strict";
 import { inspect } from "node:util";
 import { LockError, LockLostError, LockTimeoutError } from "../../../client/errors.ts";
 import type { Lock } from "../../../client/lock.ts";
@@ -163,6 +163,9 @@ Deno.test("Lock shows its name, mode and token on a console, and whether it is h
   equal(Deno.inspect(lock), shown);
   equal(inspect(lock), shown.replaceAll('"', "'"));
   equal(Deno.inspect([lock]), `[ ${shown} ]`);
+  // As chai 4 and vitest 3 call it.
+  const custom = Reflect.get(lock, inspect.custom) as (depth: number, options: object) => string;
+  match(custom.call(lock, 2, {}), /^Lock \{"name":"a","mode":"EX","token":\d+,"held":true\}$/);
 });
 
 const party: Party = { session: "s2", request: 2, mode: "PR", since: 1, owner: "job" };
