@@ -162,10 +162,12 @@ const TIMES = ["wait", "ttl", "maxHold", "atLeast", "every", "grace"];
 
 interface Pending {
   readonly op: Operation;
-  /** How many requests had been sent with this one. */
-  place: number;
-  /** The frame to repeat over another connection; undefined for a request that belongs to one connection. */
+  /** How many requests had been sent with this one; undefined while it is still to be sent. */
+  place: number | undefined;
+  /** What to repeat over another connection; undefined for a request that belongs to one connection. */
   readonly frame: string | undefined;
+  /** When it was made, in monotonic milliseconds. */
+  readonly madeMs: number;
   /** An error made by the caller, for its stack. */
   readonly call: Error;
   /** Handles the answer; returns false when the answer does not fit the request. */
@@ -222,8 +224,9 @@ export class Requests {
     const answer = new Promise<T>((resolve, reject) => {
       this.#pending.set(id, {
         op,
-        place: 0,
+        place: undefined,
         frame: connection === undefined ? frame : undefined,
+        madeMs: this.#clock.now(),
         call,
         accept(answer) {
           if (!isAnswerTo(op, answer)) return false;
@@ -266,7 +269,8 @@ export class Requests {
     const pending = this.#pending.get(id);
     if (pending === undefined) return;
     pending.place = ++this.#sentCount;
-    this.#write(pending.frame!);
+    const lateMs = Math.floor(this.#clock.now() - pending.madeMs);
+    this.#write(lateMs > 0 ? sentLate(pending.frame!, lateMs) : pending.frame!);
   }
 
   /** Has the server show what it has read: it may have no other answer yet. */
@@ -301,7 +305,12 @@ export class Requests {
 
   /** Returns how many requests the server has read; with an id, no more than up to that one. */
   readCount(id = 0): number {
-    return Math.min(this.#readCount, this.#pending.get(id)?.place || Infinity);
+    return Math.min(this.#readCount, this.#pending.get(id)?.place ?? Infinity);
+  }
+
+  /** Tells the renewer of a new connection of the acquires that may be granted over it. */
+  announceTo(renewer: Renewer): void {
+    for (const { op, frame } of this.#pending.values()) if (op === "acquire") renewer.expect(frame!);
   }
 
   /** Whether a request has no answer yet. */
@@ -318,7 +327,7 @@ export class Requests {
     this.#others.clear();
     this.#sentCount = this.#readCount;
     for (const [id, pending] of [...this.#pending]) {
-      pending.place = 0;
+      pending.place = waiting.has(id) ? this.#readCount : undefined;
       if (pending.frame !== undefined && !waiting.has(id)) this.#pass(id);
     }
   }
@@ -333,7 +342,7 @@ export class Requests {
     if (answer.ok && !pending.accept(answer)) return false;
     this.#pending.delete(id);
     if (!answer.ok) pending.reject(errorFrom(answer.error, pending.call));
-    this.#readCount = Math.max(this.#readCount, pending.place);
+    this.#readCount = Math.max(this.#readCount, pending.place ?? 0);
     this.#sendQueued();
     return true;
   }
@@ -359,6 +368,15 @@ function inWholeMs(request: Record<string, unknown>): Record<string, unknown> {
     if (typeof ms === "number") request[field] = Math.ceil(ms);
   }
   return request;
+}
+
+/** Returns the frame of a request that is sent `lateMs` after it was made: its times count from then. */
+function sentLate(frame: string, lateMs: number): string {
+  const request = JSON.parse(frame);
+  // It stays a wait: a try would be answered by `BUSY`.
+  if (request.wait > 0) request.wait = Math.max(1, request.wait - lateMs);
+  if (request.every !== undefined) request.overdue = (request.overdue ?? 0) + lateMs;
+  return JSON.stringify(request);
 }
 
 /** Resolves to true when the promise settles before one of the signals aborts. Never rejects. */

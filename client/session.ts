@@ -320,6 +320,8 @@ export class Session implements ConnectionListener, LockSession {
       this.#arriving?.close();
       this.requests.fail(this.#helloId, isElsewhere);
       this.#arriving = connection;
+      // Before the hello: a grant may follow its answer at once.
+      if (connection.renewer) this.requests.announceTo(connection.renewer);
       const sentMs = this.clock.now();
       const hello = { version: PROTOCOL_VERSION, accessKey, ...fields };
       const welcome = (answer: HelloAnswer) => this.#welcomed(connection, answer, sentMs);

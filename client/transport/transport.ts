@@ -37,6 +37,8 @@ export interface Renewer {
    * transport.
    */
   keep(lease: LeaseId, lifeMs: number): void;
+  /** Renews the lock of an acquire from its grant on. Only needed for one that is not sent from here. */
+  expect(frame: string): void;
   /** Stops renewing a lease. */
   drop(lease: LeaseId): void;
   /**

@@ -15,6 +15,8 @@ export type Order =
   | { readonly do: "close"; readonly id: ConnectionId }
   /** `nowMs` is the client's clock. */
   | { readonly do: "send"; readonly id: ConnectionId; readonly frame: string; readonly nowMs: number }
+  /** An acquire was sent over an earlier connection, and may be granted over this one. */
+  | { readonly do: "expect"; readonly id: ConnectionId; readonly frame: string }
   /**
    * Renew a lease every quarter of its duration. `nowMs` is the client's clock; `slot` is the place for
    * confirmations in the shared memory.

@@ -59,6 +59,9 @@ export class RenewalWorker {
         held?.transport?.send(order.frame);
         break;
       }
+      case "expect":
+        this.#connections.get(order.id)?.renewals.expect(order.frame);
+        break;
       case "keep":
         this.#keep(order);
         break;

@@ -158,6 +158,10 @@ class WorkerTransport implements Transport, Renewer {
     this.#connections.post({ do: "close", id: this.#id });
   }
 
+  expect(frame: string): void {
+    this.#connections.post({ do: "expect", id: this.#id, frame });
+  }
+
   keep(lease: LeaseId, lifeMs: number): void {
     if (this.#slots.has(lease)) this.drop(lease);
     this.#slots.set(lease, this.#connections.keep(this.#id, lease, lifeMs));

@@ -195,6 +195,39 @@ Deno.test("[P-15] Client sends again what was not answered, in its order and und
   await Promise.all([waiting, renewing, later]);
 });
 
+Deno.test("[I-17] [P-101] Client counts the times of a request from its call, however late it is sent", async () => {
+  const opened = await openGraceful();
+  await grantedLock(opened, "a");
+  opened.server.cut();
+  const { client, network } = opened;
+  const asked = [{ wait: 8_000 }, { wait: 50 }, { wait: 0 }, { every: 60_000 }].map((options, index) => {
+    return client.acquire(`n${index}`, options);
+  });
+  await resumeWith(opened);
+  const sent = asked.map(() => network.server.take("acquire"));
+  deepEqual(sent.map(({ wait }) => wait), [7_900, 1, 0, undefined]);
+  equal(sent[3]?.overdue, 100);
+  for (const request of sent) network.server.grant(request);
+  await Promise.all(asked);
+});
+
+Deno.test("[I-17] Client ends a wait in time that has lived through a resume, while other requests are answered", async () => {
+  const opened = await openGraceful();
+  const { client, clock, network } = opened;
+  const waiting = client.acquire("a", { wait: 1_000 });
+  const outcome = rejects(waiting, { code: "TIMEOUT" });
+  const { id } = opened.server.take("acquire");
+  opened.server.cut();
+  await resumeWith(opened, { waiting: [id] });
+  for (let passedMs = 100; passedMs < 3_000; passedMs += 100) {
+    void client.break("b", { token: 1, reason: "busy" }).catch(() => {});
+    for (const { id } of network.server.received.splice(0)) network.server.refuse(id, "NOT_HELD");
+    await clock.advance(100);
+  }
+  equal(await stateOf(waiting), "rejected");
+  await outcome;
+});
+
 Deno.test("Client whose session waits for its server gives up all but requests for locks after connectTimeoutMs", async () => {
   const opened = await openClient({ grace: GRACE_MS, connectTimeoutMs: 2_000 });
   const { client, clock, network } = opened;

@@ -110,6 +110,27 @@ Deno.test("A lock and a session that a worker renews live through a stalled clie
   equal(stage.workerClock.alarms, 0);
 });
 
+Deno.test("A lock that is granted to a stalled client is kept, also when its wait has lived through a resume", async () => {
+  const stage = new Stage();
+  const client = await stage.connect({ grace: 10_000, reconnect: true });
+  const acquiring = client.acquire("a", { ttl: 1_000 });
+  await settle();
+  const request = stage.network.server.take("acquire");
+  stage.network.server.cut();
+  await settle();
+  while (stage.network.dialled.length === 1) await stage.clock.advance(100);
+  await settle();
+  const { server } = stage.network;
+  server.welcome({ resumed: true, grace: 10_000, locks: [], waiting: [request.id], lost: [] });
+  await settle();
+  stage.isStalled = true;
+  server.grant(request);
+  await stage.workerClock.advance(250);
+  equal(server.take("renew").lock, request.id);
+  stage.wake();
+  ok((await acquiring).held);
+});
+
 for (const renew of [true, false]) {
   Deno.test(`A lock that is granted to a stalled client is kept until it reads the grant (renew: ${renew})`, async () => {
     const stage = new Stage();
