@@ -77,13 +77,8 @@ export class Session implements Timed {
   stage: SessionStage = "open";
   /** Why it was ended, if its client did not ask for that. */
   endedWhy: string | undefined = undefined;
-  /** Its unanswered releases of all locks, each with the locks of {@link heldBack} that it ends. */
-  readonly releasing = new Map<number, readonly number[]>();
-  /**
-   * Grants meanwhile, with what happened to these since, by their locks. They are told after the answer, for
-   * the client takes all that it has heard of before for released.
-   */
-  readonly heldBack = new Map<number, Effect[]>();
+  /** Set while it has unanswered releases of all locks. */
+  releasing: Releasing | undefined;
   /** The rights of its client. */
   access: Access;
   /** The listener of its connection; undefined unless it is open. */
@@ -280,8 +275,7 @@ export class Session implements Timed {
     for (const lock of keptNow) {
       store.release({ session: this.id, request: OWN_REQUEST, lock, isKept: true }, now);
     }
-    const untold = [...this.heldBack.keys()].filter((lock) => lock < request);
-    this.releasing.set(request, [...this.releasing.get(request) ?? [], ...untold]);
+    (this.releasing ??= new Releasing()).add(request);
     const stays = (lock: number) => kept.has(this.id, lock);
     store.releaseAll(this.id, request, now, { stays, released: keptNow.length });
   }
@@ -339,9 +333,9 @@ export class Session implements Timed {
     return this.graceMs === 0 && this.#sessions.store.deferEnd?.(this.id, resolve) ? promise : undefined;
   }
 
-  /** See `Store.backlogOf`. */
+  /** What to wait for before more commands are read: see `Store.backlogOf`. */
   get backlog(): Promise<void> | undefined {
-    return this.#sessions.store.backlogOf?.(this.id);
+    return this.#sessions.store.backlogOf?.(this.id) ?? this.releasing?.backlog;
   }
 
   /**
@@ -385,6 +379,64 @@ export class Session implements Timed {
 
   #refuse(request: number, refusal: Pick<Refused, "code" | "message" | "done">): void {
     this.#sessions.deliver({ type: "refused", session: this.id, request, ...refusal });
+  }
+}
+
+/** When this much is held back besides the grants themselves, no more commands of the session are read. */
+export const HELD_BACK_MAX = 100;
+
+/**
+ * The unanswered releases of all locks of a session, and the grants meanwhile. These are told after the
+ * answers, for the client takes all that it has heard of before for released.
+ */
+export class Releasing {
+  /** The ids of the releases, each with the locks of {@link #heldBack} that it ends. */
+  readonly #requests = new Map<number, readonly number[]>();
+  /** Each grant, with what has happened to its lock since. */
+  readonly #heldBack = new Map<number, Effect[]>();
+  #count = 0;
+  readonly #ended = Promise.withResolvers<void>();
+
+  get isAnswered(): boolean {
+    return this.#requests.size === 0;
+  }
+
+  /** Set while too much is held back: a client could always have one more release under way. */
+  get backlog(): Promise<void> | undefined {
+    return this.#count >= HELD_BACK_MAX ? this.#ended.promise : undefined;
+  }
+
+  add(request: number): void {
+    const locks = [...this.#heldBack.keys().filter((lock) => lock < request)];
+    this.#requests.set(request, locks);
+    this.#count += locks.length;
+  }
+
+  /** Takes the next effect for the session, and returns those to tell it now. */
+  pass(effect: Effect): Effect[] {
+    const heldBack = this.#heldBack;
+    const lock = effect.type === "granted" ? effect.request : "lock" in effect ? effect.lock : undefined;
+    const sinceGrant = lock === undefined ? undefined : heldBack.get(lock);
+    if (sinceGrant || effect.type === "granted") {
+      // Only the newest wish of others counts.
+      if (effect.type === "yield" && sinceGrant?.at(-1)?.type === "yield") sinceGrant.pop();
+      else if (sinceGrant) this.#count++;
+      if (sinceGrant) sinceGrant.push(effect);
+      else heldBack.set(lock!, [effect]);
+      return [];
+    }
+    if (!("request" in effect)) return [effect];
+    // A grant that this ends is told before it: after it, the client would take the lock for held.
+    const ended = effect.type === "cancelled" ? [effect.target] : this.#requests.get(effect.request) ?? [];
+    const before = ended.flatMap((lock) => heldBack.get(lock) ?? []);
+    for (const lock of ended) heldBack.delete(lock);
+    this.#requests.delete(effect.request);
+    return [...before, effect, ...this.isAnswered ? [...heldBack.values()].flat() : []];
+  }
+
+  /** Lets the commands be read that wait for it. */
+  end(): void {
+    this.#ended.resolve();
   }
 }
 

@@ -346,22 +346,12 @@ export class Sessions {
       if (session.graceMs > 0) this.#remember(session, effect);
     }
     const judged = effect.type === "granted" ? this.#judge(session, effect) : effect;
-    const { releasing, heldBack } = session;
-    if (releasing.size === 0) return this.#tell(session, judged);
-    if (judged.type === "granted") return void heldBack.set(judged.request, [judged]);
-    const sinceGrant = "lock" in judged ? heldBack.get(judged.lock) : undefined;
-    if (sinceGrant) return void sinceGrant.push(judged);
-    const released = "request" in judged ? releasing.get(judged.request) : undefined;
-    // A grant that this ends is told before it: after it, the client would take the lock for held.
-    for (const lock of judged.type === "cancelled" ? [judged.target] : released ?? []) {
-      for (const each of heldBack.get(lock) ?? []) this.#tell(session, each);
-      heldBack.delete(lock);
-    }
-    this.#tell(session, judged);
-    if (!("request" in judged && releasing.delete(judged.request)) || releasing.size > 0) return;
-    const held = [...heldBack.values()].flat();
-    heldBack.clear();
-    for (const each of held) this.#tell(session, each);
+    const { releasing } = session;
+    if (!releasing) return this.#tell(session, judged);
+    for (const each of releasing.pass(judged)) this.#tell(session, each);
+    if (!releasing.isAnswered) return;
+    session.releasing = undefined;
+    releasing.end();
   };
 
   #tell(session: Session, effect: Effect): void {
@@ -576,6 +566,8 @@ export class Sessions {
     this.#disarm(session);
     session.stage = "ended";
     session.listener = undefined;
+    session.releasing?.end();
+    session.releasing = undefined;
     this.observer?.ended(session.id, this.clock.now(), livesOn);
     return true;
   }

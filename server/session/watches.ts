@@ -16,8 +16,9 @@
  *
  * One event may concern thousands of watches, and must not delay requests. So events are kept in one list,
  * and sessions are told in *rounds*, some sessions at each {@link Watches.tick}. A session is told all new
- * events in one write. The same happens before it is sent any other message, so that it gets all in order.
- * After a round the watches pause for as long as it took.
+ * events in one write. The same happens before it is sent any other message, so that it gets all in order;
+ * when one turn has messages for very many sessions, the later ones fall behind instead. After a round the
+ * watches pause for as long as it took.
  *
  * Pure: time is an argument.
  *
@@ -92,6 +93,8 @@ export const UNTOLD_MAX = 10_000;
 const LOOKS_PER_TICK = 3_000;
 /** The cost of sending to one session, in such checks. */
 const LOOKS_PER_SESSION = 60;
+/** Limit of work between two ticks for sessions that cannot wait for their round, in such checks. */
+export const EARLY_LOOKS_MAX = 60_000;
 
 interface Watcher {
   readonly session: SessionId;
@@ -122,9 +125,7 @@ export class Watches {
   readonly #options: WatchesOptions;
   readonly #bySession = new Map<SessionId, Watcher>();
   /** Watches that follow, by their prefixes. */
-  readonly #byPrefix = new Map<string, Set<Watch>>();
-  /** The number of prefixes of each length: only beginnings of these lengths are looked up for a name. */
-  readonly #prefixLengths = new Map<number, number>();
+  readonly #byPrefix = new PrefixTree<Watch>();
   readonly #behind = new Set<Watch>();
   /** The newest `yield` for each lock of the holders that are behind. */
   readonly #yields = new Map<SessionId, Map<number, YieldWish>>();
@@ -141,6 +142,8 @@ export class Watches {
   readonly #overrun = new Map<ReadonlySet<Watch>, ByKey>();
   #round: Round | undefined;
   #restEndsMs = 0;
+  /** The work of {@link tellAll} since the last tick. */
+  #earlyLooks = 0;
   /** The time of the last event or deadline. */
   #nowMs = 0;
   readonly #task: Task = {
@@ -163,7 +166,8 @@ export class Watches {
   /** Schedules {@link #tick} for the next work. */
   #arm(): void {
     const hasToTell = this.#round !== undefined || this.#concerned.size > 0;
-    this.#options.timers.set(this.#task, Math.min(this.#catchUpMs, hasToTell ? this.#restEndsMs : Infinity));
+    const dueMs = Math.min(this.#catchUpMs, hasToTell ? this.#restEndsMs : Infinity);
+    this.#options.timers.set(this.#task, this.#earlyLooks > EARLY_LOOKS_MAX / 2 ? this.#nowMs : dueMs);
   }
 
   /**
@@ -196,7 +200,7 @@ export class Watches {
     this.tellAll(session);
     watcher.watches.delete(id);
     if (watcher.watches.size === 0) this.#bySession.delete(session);
-    if (!this.#behind.delete(watch)) this.#unfollow(watch);
+    if (!this.#behind.delete(watch)) this.#byPrefix.delete(watch.prefix, watch);
     if (this.#bySession.size === 0) this.#options.listen(false);
     return true;
   }
@@ -222,15 +226,12 @@ export class Watches {
   happened(happening: Happening, now: number): void {
     this.#nowMs = now;
     const { name } = happening;
-    let isHeard = false;
-    for (const length of this.#prefixLengths.keys()) {
-      const watches = length > name.length ? undefined : this.#byPrefix.get(name.slice(0, length));
-      if (!watches) continue;
-      isHeard = true;
+    const found = this.#byPrefix.find(name);
+    if (found.length === 0) return;
+    for (const watches of found) {
       if (this.#happenings.length < UNTOLD_MAX) this.#concerned.add(watches);
       else this.#drop(watches, name);
     }
-    if (!isHeard) return;
     if (this.#happenings.length < UNTOLD_MAX) this.#happenings.push(happening);
     this.#arm();
   }
@@ -260,19 +261,27 @@ export class Watches {
   /** Tells all watches, soon, that they missed events. */
   missed(now: number): void {
     this.#nowMs = now;
-    for (const watches of this.#byPrefix.values()) for (const watch of watches) this.#fallBehind(watch);
+    for (const watcher of this.#bySession.values()) this.#leaveBehind(watcher);
     this.#arm();
   }
 
-  /** Tells a session all events that are new to it: call this before sending it any other message. */
+  /**
+   * Tells a session all events that are new to it, or lets its watches fall behind: call this before sending
+   * it any other message.
+   */
   tellAll(session: SessionId): void {
     const watcher = this.#bySession.get(session);
-    if (watcher && watcher.toldCount < this.#count) this.#tellAll(watcher);
+    if (!watcher || watcher.toldCount === this.#count) return;
+    // Whatever the events are about: nobody may learn of one that it may not read.
+    if (this.#earlyLooks > EARLY_LOOKS_MAX) this.#leaveBehind(watcher);
+    this.#earlyLooks += this.#tellAll(watcher);
+    this.#arm();
   }
 
   /** Called when a session has a listener again: what was written to the last one may never have arrived. */
   heardAgain(session: SessionId, now: number): void {
-    for (const watch of this.#bySession.get(session)?.watches.values() ?? []) this.#fallBehind(watch);
+    const watcher = this.#bySession.get(session);
+    if (watcher) this.#leaveBehind(watcher);
     this.#unaware.add(session);
     this.#catchUpMs = Math.min(this.#catchUpMs, now);
     this.#arm();
@@ -281,6 +290,7 @@ export class Watches {
   /** Tells some sessions their events, and tells watches that have caught up that they missed some. */
   #tick(now: number): void {
     this.#nowMs = now;
+    this.#earlyLooks = 0;
     if (now >= this.#catchUpMs) this.#resync();
     if (now < this.#restEndsMs) return;
     if (!this.#round && this.#concerned.size === 0) return;
@@ -296,18 +306,12 @@ export class Watches {
   checkInvariants(): void {
     const watches = [...this.#bySession.values()].flatMap((watcher) => [...watcher.watches.values()]);
     for (const watch of watches) {
-      const follows = this.#byPrefix.get(watch.prefix)?.has(watch) ?? false;
+      const follows = this.#byPrefix.find(watch.prefix).at(-1)?.has(watch) ?? false;
       assert(follows !== watch.isBehind, "who follows is found by its prefix");
       assert(this.#behind.has(watch) === watch.isBehind, "who is behind is in the list of those");
     }
-    const following = [...this.#byPrefix.values()].reduce((count, { size }) => count + size, 0);
+    const following = this.#byPrefix.countChecked();
     assert(following + this.#behind.size === watches.length, "nothing is in a list that has ended");
-    const lengths = new Set([...this.#byPrefix.keys()].map(({ length }) => length));
-    assert(
-      [...this.#prefixLengths.keys()].every((length) => lengths.has(length)),
-      "every length has a prefix",
-    );
-    assert(lengths.size === this.#prefixLengths.size, "every prefix has its length");
     const isToTell = this.#round !== undefined || this.#concerned.size > 0;
     assert(isToTell || this.#happenings.length === 0, "nothing is kept that all were told");
   }
@@ -377,8 +381,12 @@ export class Watches {
     return unsentBytes(session) > BEHIND_SHARE * outputBytesMax;
   }
 
+  #leaveBehind({ watches }: Watcher): void {
+    for (const watch of watches.values()) if (!watch.isBehind) this.#fallBehind(watch);
+  }
+
   #fallBehind(watch: Watch): void {
-    this.#unfollow(watch);
+    this.#byPrefix.delete(watch.prefix, watch);
     watch.isBehind = true;
     this.#behind.add(watch);
     this.#catchUpLater(watch.watcher.session);
@@ -440,29 +448,84 @@ export class Watches {
   }
 
   #follow(watch: Watch): void {
-    const { prefix } = watch;
-    const sharers = this.#byPrefix.get(prefix);
-    const byKey = sharers && this.#overrun.get(sharers);
+    const byKey = this.#overrun.get(this.#byPrefix.add(watch.prefix, watch));
     if (byKey) this.#addByKey(byKey, watch);
-    if (sharers) sharers.add(watch);
-    else {
-      this.#byPrefix.set(prefix, new Set([watch]));
-      this.#countLength(prefix.length, 1);
+  }
+}
+
+/** A prefix with its members; or one without, at which longer prefixes part. */
+interface Branch<T> {
+  readonly prefix: string;
+  readonly members: Set<T>;
+  /** Longer prefixes, by their first character after this one. */
+  readonly below: Map<number, Branch<T>>;
+}
+
+/**
+ * Sets by prefixes, in a radix tree: however many prefixes there are, those of a name are found by reading it
+ * once. Source: Morrison, PATRICIA (1968).
+ */
+class PrefixTree<T> {
+  readonly #root = newBranch<T>("");
+
+  /** Returns the sets of all prefixes of a name, the shortest first. None is empty. */
+  find(name: string): ReadonlySet<T>[] {
+    const found: ReadonlySet<T>[] = [];
+    for (const { members } of this.#way(name)) if (members.size > 0) found.push(members);
+    return found;
+  }
+
+  /** Adds a member; returns the set of its prefix, which stays the same as long as it is not empty. */
+  add(prefix: string, member: T): ReadonlySet<T> {
+    let last = this.#way(prefix).at(-1)!;
+    while (last.prefix.length < prefix.length) {
+      const key = prefix.charCodeAt(last.prefix.length);
+      const other = last.below.get(key);
+      const next = newBranch<T>(other ? prefix.slice(0, firstDifference(prefix, other.prefix)) : prefix);
+      if (other) next.below.set(other.prefix.charCodeAt(next.prefix.length), other);
+      last.below.set(key, next);
+      last = next;
+    }
+    return last.members.add(member);
+  }
+
+  delete(prefix: string, member: T): void {
+    const way = this.#way(prefix);
+    let last = way.pop()!;
+    last.members.delete(member);
+    for (let above; (above = way.pop()) && last.members.size === 0 && last.below.size < 2; last = above) {
+      const key = prefix.charCodeAt(above.prefix.length);
+      const [only] = last.below.values();
+      if (only) above.below.set(key, only);
+      else above.below.delete(key);
     }
   }
 
-  #unfollow(watch: Watch): void {
-    const { prefix } = watch;
-    const sharers = this.#byPrefix.get(prefix);
-    sharers?.delete(watch);
-    if (sharers?.size !== 0) return;
-    this.#byPrefix.delete(prefix);
-    this.#countLength(prefix.length, -1);
+  /** Returns the number of members; throws when a branch is left that is not needed. */
+  countChecked({ prefix, members, below } = this.#root): number {
+    assert(prefix === "" || members.size > 0 || below.size > 1, "a branch has members, or parts others");
+    return below.values().reduce((count, branch) => count + this.countChecked(branch), members.size);
   }
 
-  #countLength(length: number, change: 1 | -1): void {
-    const count = (this.#prefixLengths.get(length) ?? 0) + change;
-    if (count > 0) this.#prefixLengths.set(length, count);
-    else this.#prefixLengths.delete(length);
+  /** Returns the branches whose prefixes a text begins with, from the root on. */
+  #way(text: string): Branch<T>[] {
+    const way = [this.#root];
+    for (let last = this.#root;;) {
+      const { length } = last.prefix;
+      const next = last.below.get(text.charCodeAt(length));
+      if (!next || firstDifference(next.prefix, text, length + 1) < next.prefix.length) return way;
+      way.push(last = next);
+    }
   }
+}
+
+function newBranch<T>(prefix: string): Branch<T> {
+  return { prefix, members: new Set(), below: new Map() };
+}
+
+/** Returns the first index, from `at` on, at which two texts differ, or one of them has ended. */
+function firstDifference(one: string, other: string, at = 0): number {
+  const end = Math.min(one.length, other.length);
+  while (at < end && one.charCodeAt(at) === other.charCodeAt(at)) at++;
+  return at;
 }

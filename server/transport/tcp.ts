@@ -109,7 +109,8 @@ class TcpConnection extends Connection implements Wire {
     } catch (error) {
       if (!isConnectionError(error)) connections.log.warn("tcp.failed", { error });
     }
-    connections.turn(() => connections.leave(this));
+    // In its share of the time: thousands of locks may end with it, and many connections at once.
+    await connections.serve(this, () => connections.leave(this));
     this.#cutIn(LAST_WORDS_MS);
     await this.#sending;
     // TLS has a final message, without which its peer cannot distinguish a regular end from a cut.
@@ -321,7 +322,7 @@ class TcpConnection extends Connection implements Wire {
     } catch (error) {
       this.#sending = undefined;
       if (!isConnectionError(error)) this.#connections.log.warn("tcp.send_failed", { error });
-      this.#connections.turn(() => this.cut());
+      await this.#connections.serve(this, () => this.cut());
     }
   }
 

@@ -116,7 +116,8 @@ class WebSocketConnection extends Connection implements Wire {
     socket.on("drain", () => connections.setUnsent(this, 0));
     // A failed connection is always closed as well.
     socket.on("error", () => {});
-    for (const event of ["end", "close"]) socket.on(event, () => connections.turn(() => this.cut()));
+    // In its share of the time: thousands of locks may end with it, and many connections at once.
+    for (const event of ["end", "close"]) socket.on(event, () => connections.serve(this, () => this.cut()));
     socket.resume();
     if (early.length > 0) void this.#read(early);
   }

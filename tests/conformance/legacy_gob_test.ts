@@ -165,7 +165,7 @@ Deno.test("[L-14] a binary frame that has more than one request is not carried o
   for (const [what, payload] of Object.entries(frames)) {
     using peer = await RawWebSocket.connect(daemon, "/distrilock");
     await peer.write(webSocketBytes({ opcode: OPCODE.binary, payload }));
-    deepEqual(await peer.hearToEnd(), { messages: [], status: 1003 }, what);
+    deepEqual(await within(`the end after ${what}`, peer.hearToEnd()), { messages: [], status: 1003 });
   }
 });
 

@@ -10,6 +10,8 @@ import { pause } from "../support/storm_players.ts";
 import { type Greedy, type GreedyKind, startGreedy } from "../support/greedy.ts";
 import { readToEnd } from "../support/hostile_input.ts";
 import { rawHttp, UPGRADE } from "../support/raw_http.ts";
+import { connectRaw, TRANSPORTS } from "../support/raw_peer.ts";
+import { RawWebSocket } from "../support/raw_web_socket.ts";
 
 const RENEWALS = 9;
 
@@ -83,6 +85,46 @@ Deno.test("[P-86] a flood of connections holds up nobody who is connected", asyn
   }
   ok(most < 5_000, `${most} connections before the answer to a renewal`);
 });
+
+for (const transport of TRANSPORTS) {
+  Deno.test(`[P-86] connections that end at once, with many locks, hold nobody up (${transport})`, async () => {
+    using directory = temporaryDirectory();
+    const keys = `${directory.path}/keys`;
+    writeAccessKeys(keys, { anonymous: "acquire:*", polite: "read:*" });
+    await using daemon = await startDaemonProcess(`${directory.path}/locks`, ["--access-keys", keys], {}, [
+      `--allow-read=${keys}`,
+    ]);
+    await using polite = await connectRaw(daemon, "tcp", { hello: false });
+    await polite.ask({ id: 1, op: "hello", version: 1, accessKey: testAccessKey("polite") });
+    const holders = async (id: number) => (await polite.ask({ id, op: "who", name: "n0" })).heldCount;
+    const names = Array.from({ length: 32 }, (_, index) => `n${index}`);
+    const requests = Array.from(
+      { length: 200 },
+      (_, id) => ({ id: id + 2, op: "acquire", names, mode: "CR" }),
+    );
+    const frames = [{ id: 1, op: "hello", version: 1 }, ...requests].map((each) => JSON.stringify(each));
+    using greedy = new DisposableStack();
+    for (let count = 0; count < 20; count++) {
+      if (transport === "tcp") {
+        const socket = greedy.use(await Deno.connect({ port: daemon.tcpPort }));
+        for (const frame of frames) await socket.write(new TextEncoder().encode(`${frame}\n`));
+      } else {
+        const socket = greedy.use(await RawWebSocket.connect(daemon));
+        for (const frame of frames) await socket.say(frame);
+      }
+    }
+    let id = 1;
+    await eventually("all are granted", async () => await holders(++id) === 20 * requests.length);
+    // The daemon finds the ends and the question together.
+    daemon.kill("SIGSTOP");
+    greedy.dispose();
+    const asking = holders(++id);
+    await turnsPass(5);
+    daemon.kill("SIGCONT");
+    ok(await asking > 0, "all sessions ended before the answer");
+    await eventually("all have ended", async () => await holders(++id) === 0);
+  });
+}
 
 Deno.test("[P-86] an access key has one share of the time, however its header is written", async () => {
   using directory = temporaryDirectory();

@@ -5,7 +5,7 @@ import type { Fault } from "../../../../client/protocol/codes.ts";
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { inspect } from "node:util";
 import { OPEN_ACCESS, OPEN_GATE } from "../../../../server/session/access.ts";
-import type { Command, Session } from "../../../../server/session/session.ts";
+import { type Command, HELD_BACK_MAX, type Session } from "../../../../server/session/session.ts";
 import { adoptSession, Sessions } from "../../../../server/session/sessions.ts";
 import { CATCH_UP_INTERVAL_MS } from "../../../../server/session/watches.ts";
 import type { Transaction } from "../../../../server/store/etcd/calls.ts";
@@ -438,6 +438,40 @@ for (
     bench.acquire(session, 3);
     session.do({ id: 4, op: "releaseAll" });
     deepEqual(ear.heard, ["granted", "granted", "released-all", "granted"]);
+  });
+}
+
+for (const end of ["is answered", "ends with its session"]) {
+  Deno.test(`[P-45] [P-60] what is held back behind a releaseAll is limited, until that ${end}`, async () => {
+    using bench = new SessionBench();
+    const ear = new Ear();
+    const [session, other] = [bench.open(ear), bench.open(new Ear())];
+    const releaseAll = bench.store.releaseAll.bind(bench.store);
+    bench.store.releaseAll = () => {};
+    session.do({ id: 1, op: "releaseAll" });
+    acquire(session, 2, { yield: true });
+    for (let id = 1; id <= 5 * HELD_BACK_MAX; id++) {
+      acquire(other, 2 * id, { wait: 10 });
+      bench.pass(10);
+    }
+    for (let id = 1; id < HELD_BACK_MAX; id++) {
+      equal(session.backlog, undefined);
+      session.do({ id: 2 + id, op: "verify", lock: 2 });
+    }
+    const { backlog } = session;
+    ok(backlog);
+    deepEqual(ear.heard, []);
+    if (end === "is answered") {
+      releaseAll(session.id, 1, bench.nowMs);
+      deepEqual(ear.heard, [
+        "released-all",
+        "granted",
+        "yield",
+        ...Array(HELD_BACK_MAX - 1).fill("verified"),
+      ]);
+    } else session.end();
+    await backlog;
+    equal(session.backlog, undefined);
   });
 }
 

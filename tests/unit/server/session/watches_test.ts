@@ -10,6 +10,7 @@ import { deepEqual, equal, ok } from "node:assert/strict";
 import { type Access, OPEN_ACCESS } from "../../../../server/session/access.ts";
 import {
   CATCH_UP_INTERVAL_MS,
+  EARLY_LOOKS_MAX,
   UNTOLD_MAX,
   type WatchEffect,
   Watches,
@@ -188,7 +189,7 @@ Deno.test("[P-62] Watches tells all that they missed events when the store did",
   watches.checkInvariants();
   timers.run(timers.nextMs());
   bench.happen("one", 100);
-  deepEqual(bench.take(), ["a1 #1 resync", "b1 #1 resync", "a1 #2 one", "b1 #2 one"]);
+  deepEqual(bench.take(), ["a1 #1 resync", "b1 #1 resync", "b1 #2 one", "a1 #2 one"]);
 });
 
 Deno.test("Watches tells nothing of a watch that ended while it was behind", () => {
@@ -248,6 +249,47 @@ Deno.test("[P-87] Watches tells a session all that happened before anything else
   deepEqual(bench.take(), ["a2 watching", "a1 #2 xy", "a2 #1 xy"]);
   timers.run(0);
   deepEqual(bench.take(), ["b1 #1 x", "b1 #2 xy"]);
+});
+
+Deno.test("[P-87] [P-62] Watches lets sessions fall behind when one turn has answers for too many", () => {
+  const bench = new Bench();
+  const { timers, watches } = bench;
+  const crowd = Array.from({ length: 100 }, (_, index) => `s${index}:` as SessionId);
+  for (const session of crowd) watches.begin(session, 1, "x");
+  const events = EARLY_LOOKS_MAX / 10;
+  for (let count = 0; count < events; count++) watches.happened(happening("x"), 0);
+  bench.take();
+  for (const session of crowd) watches.tellAll(session);
+  equal(bench.take().length, 11 * events);
+  while (timers.nextMs() !== Infinity) timers.run(timers.nextMs());
+  deepEqual(bench.take(), crowd.slice(11).map((session) => `${session}1 #1 resync`));
+  watches.happened(happening("x"), 100);
+  for (const session of crowd) watches.tellAll(session);
+  equal(bench.take().filter((word) => word.endsWith(" x")).length, crowd.length);
+  watches.checkInvariants();
+});
+
+Deno.test("[P-55] Watches finds the watches of a name among any that come and go", () => {
+  const text = fc.string({ unit: fc.constantFrom("a", "b", "/"), maxLength: 5 });
+  const step = fc.record({ what: fc.constantFrom("begin", "end", "happen"), id: fc.nat(15), text });
+  fc.assert(fc.property(fc.array(step, { size: "large", maxLength: 100 }), (steps) => {
+    const bench = new Bench();
+    const prefixes = new Map<string, string>();
+    for (const { what, id, text } of steps) {
+      const session = `s${id}:` as SessionId;
+      if (what !== "happen" && prefixes.delete(session)) bench.watches.endSession(session);
+      if (what === "begin") {
+        bench.watches.begin(session, 1, text);
+        prefixes.set(session, text);
+      }
+      bench.take();
+      bench.happen(text);
+      const wanted = [...prefixes].filter(([, prefix]) => text.startsWith(prefix)).map(([session]) =>
+        session
+      );
+      deepEqual(bench.take().map((word) => `${word.split(":")[0]}:`).sort(), wanted.sort());
+    }
+  }));
 });
 
 Deno.test("[P-62] Watches keeps no more than so much for those who are still to be told", () => {
