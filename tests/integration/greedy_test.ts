@@ -115,13 +115,14 @@ for (const transport of TRANSPORTS) {
     }
     let id = 1;
     await eventually("all are granted", async () => await holders(++id) === 20 * requests.length);
-    // The daemon finds the ends and the question together.
+    // The daemon finds the ends and the questions together.
     daemon.kill("SIGSTOP");
     greedy.dispose();
-    const asking = holders(++id);
+    const asking = Array.from({ length: 200 }, () => holders(++id));
     await turnsPass(5);
     daemon.kill("SIGCONT");
-    ok(await asking > 0, "all sessions ended before the answer");
+    const counts = new Set(await Promise.all(asking));
+    ok(counts.size > 2, `the sessions ended in one piece: ${[...counts]}`);
     await eventually("all have ended", async () => await holders(++id) === 0);
   });
 }
