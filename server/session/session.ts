@@ -90,6 +90,7 @@ export class Session implements Timed {
   heapIndex = -1;
   /** The id of the hello that last resumed it, 0 before the first. */
   lastAttempt: number;
+  #lastReleaseAll = 0;
   readonly #sessions: Sessions;
 
   constructor(known: KnownOfSession, sessions: Sessions) {
@@ -270,12 +271,19 @@ export class Session implements Timed {
   /** Releases all locks. Waiting requests keep waiting. */
   #releaseAll(request: number, now: number): void {
     const { store, kept } = this.#sessions;
+    const releasing = this.releasing ??= new Releasing();
+    // A copy ends nothing more: its client may have had the answer, and have taken a grant since for its own.
+    if (request <= this.#lastReleaseAll) {
+      releasing.add(request, { isCopy: true });
+      return store.releaseAll(this.id, request, now, { stays: () => true });
+    }
+    this.#lastReleaseAll = request;
     const locks = [...this.terms.keys()].filter((lock) => lock < request);
     const keptNow = locks.filter((lock) => this.#keep(lock, now));
     for (const lock of keptNow) {
       store.release({ session: this.id, request: OWN_REQUEST, lock, isKept: true }, now);
     }
-    (this.releasing ??= new Releasing()).add(request);
+    releasing.add(request);
     const stays = (lock: number) => kept.has(this.id, lock);
     store.releaseAll(this.id, request, now, { stays, released: keptNow.length });
   }
@@ -406,7 +414,8 @@ export class Releasing {
     return this.#count >= HELD_BACK_MAX ? this.#ended.promise : undefined;
   }
 
-  add(request: number): void {
+  add(request: number, { isCopy = false } = {}): void {
+    if (isCopy) return void this.#requests.getOrInsert(request, []);
     const locks = [...this.#heldBack.keys().filter((lock) => lock < request)];
     this.#requests.set(request, locks);
     this.#count += locks.length;

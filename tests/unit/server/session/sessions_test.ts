@@ -441,6 +441,17 @@ for (
   });
 }
 
+Deno.test("[I-5] [P-45] a releaseAll that is sent again does not end what was granted after its answer", () => {
+  using bench = new SessionBench();
+  const ear = new Ear();
+  const session = bench.open(ear);
+  bench.acquire(session, 1);
+  bench.acquire(session, 2);
+  for (const id of [4, 4, 3]) session.do({ id, op: "releaseAll" });
+  session.do({ id: 5, op: "verify", lock: 2 });
+  deepEqual(ear.heard, ["granted", "released-all", "granted", "released-all", "released-all", "verified"]);
+});
+
 for (const end of ["is answered", "ends with its session"]) {
   Deno.test(`[P-45] [P-60] what is held back behind a releaseAll is limited, until that ${end}`, async () => {
     using bench = new SessionBench();
@@ -886,6 +897,25 @@ Deno.test("[P-15] adoptSession gives a session to whoever has its secret and is 
   deepEqual(again.heard, ["released"]);
   equal(await bench.adopt(two, { id, secret }), null, "it is here: resume is for that");
 });
+
+for (const isEarly of [true, false]) {
+  const when = isEarly ? "before" : "after";
+  Deno.test(`[I-5] [P-45] on etcd a releaseAll that comes again ${when} its answer ends no more locks`, async () => {
+    await using bench = new Bench();
+    const ear = new Ear();
+    const session = bench.daemons[0].find((await holding(bench, ear)).id)!;
+    acquire(session, 2);
+    await bench.settle();
+    session.do({ id: 3, op: "releaseAll" });
+    if (!isEarly) await bench.settle();
+    session.do({ id: 3, op: "releaseAll" });
+    await bench.settle();
+    session.do({ id: 4, op: "verify", lock: 2 });
+    await bench.settle();
+    deepEqual(ear.heard.slice(0, 2), ["granted", "released-all"]);
+    deepEqual(ear.heard.slice(2).sort(), ["granted", "released-all", "verified"]);
+  });
+}
 
 Deno.test("[P-100] a session that moves does not get back what it has released, and its name is free in time", async () => {
   await using bench = new Bench();
