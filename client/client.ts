@@ -117,8 +117,8 @@ export class Requester {
    *
    * @throws {LockTimeoutError} when `wait` expired.
    * @throws {ConnectionError} when no server could be reached for the client's `connectTimeoutMs`, or for 2 s
-   *   with `wait: 0`, or the client was closed. A session with a `grace` is first waited for until that is
-   *   over.
+   *   with `wait: 0`, or the client was closed. A wait first waits for a session with a `grace`, until that
+   *   is over.
    * @throws {LockError} when it was refused otherwise: `BUSY`, `DEADLOCK`, `QUEUE_FULL`, `BAD_REQUEST` for a
    *   bad name, …
    * @throws {LockLostError} when it was granted, but its `ttl` ran out on the way.

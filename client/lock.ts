@@ -833,5 +833,9 @@ async function endOfWait(
   if (signal?.aborted) return { reason: signal.reason, isAnswered: session.isConnected };
   // Made here, and not by the timer, so that its stack has the caller.
   const message = `Cannot lock within ${wait} ms: the server does not answer`;
-  return { reason: new LockTimeoutError({ code: "TIMEOUT", message }), isAnswered: false };
+  // A try has no time that could be over: its caller must not think that another one has the lock.
+  const reason = wait === 0 && !session.isConnected
+    ? new ConnectionError(message, { code: "UNREACHABLE" })
+    : new LockTimeoutError({ code: "TIMEOUT", message });
+  return { reason, isAnswered: false };
 }

@@ -687,6 +687,15 @@ class _Request:
     def frame(self) -> bytes:
         return f'{{"id": {self.id}, {self._body[1:]}\n'.encode()
 
+    def late_frame(self) -> bytes:
+        """Returns the frame for a later connection: its times still count from when it was made."""
+        fields, late = {"id": self.id, **json.loads(self._body)}, int((_now() - self.sent) * 1000)
+        if fields.get("wait"):  # It stays a wait: a try would be answered by BUSY.
+            fields["wait"] = max(1, fields["wait"] - late)
+        if "every" in fields:
+            fields["overdue"] = fields.get("overdue", 0) + late
+        return f"{json.dumps(fields)}\n".encode()
+
     def settle(self, answer: Message, error: Optional[Exception] = None) -> None:
         self.answer, self.error = answer, error
         try:
@@ -1164,7 +1173,7 @@ class _Session:
         waiting = set(answer.get("waiting", []))
         # A request that is sent again under its id is the same request [P-25, P-30, P-42]. But one that waits may
         # be refused at this moment, and a convert would then begin anew.
-        again = [request.frame() for request_id, request in self._requests.items() if request_id not in waiting]
+        again = [request.late_frame() for request in self._requests.values() if request.id not in waiting]
         self._output = bytearray(b"".join(again))
         alive = {lock["lock"] for lock in answer.get("locks", [])} | waiting
         lost = {loss["lock"]: _loss(loss) for loss in answer.get("lost", [])}

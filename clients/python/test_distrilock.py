@@ -489,6 +489,17 @@ class ClientTest(unittest.TestCase):
             thread.join()
         self.assertEqual(done, [False])
 
+    def test_wait_that_is_sent_again_counts_from_its_call(self) -> None:
+        with distrilock.connect(RELAY, grace=300) as client, self.other.lock("a"):
+            client.acquire("mine")
+            command("freeze")
+            cut = threading.Timer(2.5, command, ["cut"])
+            cut.start()
+            with self.assertRaises(distrilock.LockTimeout) as caught:
+                client.acquire("a", wait=3)
+            cut.join()
+            self.assertEqual(len(caught.exception.blocked_by), 1)
+
     def test_exception_is_not_held_up_by_a_server_that_is_away_and_the_lock_is_released_later(self) -> None:
         with distrilock.connect(RELAY, grace=300) as client:
             with contextlib.suppress(ZeroDivisionError), client.lock("a"):

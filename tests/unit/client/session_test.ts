@@ -228,6 +228,18 @@ Deno.test("[I-17] Client ends a wait in time that has lived through a resume, wh
   await outcome;
 });
 
+Deno.test("Client tells a try that its server is unreachable, also while the grace lasts", async () => {
+  const opened = await openGraceful();
+  const lock = await grantedLock(opened, "a");
+  opened.network.faults.set("one", REFUSED);
+  opened.server.cut();
+  const outcomes = [opened.client.tryAcquire("b"), lock.convert("PR", { wait: 0 })]
+    .map((trying) => rejects(trying, { name: "ConnectionError", code: "UNREACHABLE" }));
+  await opened.clock.advance(2_000);
+  await Promise.all(outcomes);
+  ok(lock.held);
+});
+
 Deno.test("Client whose session waits for its server gives up all but requests for locks after connectTimeoutMs", async () => {
   const opened = await openClient({ grace: GRACE_MS, connectTimeoutMs: 2_000 });
   const { client, clock, network } = opened;
