@@ -281,15 +281,17 @@ export class SessionLocks {
   }
 }
 
-function addTo<T>(sets: Map<string, Set<T>>, owner: string | undefined, added: T): void {
-  if (owner !== undefined) sets.getOrInsertComputed(owner, () => new Set()).add(added);
+/** Adds to the set of a key, if there is a key. */
+export function addTo<K, T>(sets: Map<K, Set<T>>, key: K | undefined, added: T): void {
+  if (key !== undefined) sets.getOrInsertComputed(key, () => new Set()).add(added);
 }
 
-function removeFrom<T>(sets: Map<string, Set<T>>, owner: string | undefined, removed: T): void {
-  if (owner === undefined) return;
-  const set = sets.get(owner);
+/** Removes from the set of a key, and that set when it is empty. */
+export function removeFrom<K, T>(sets: Map<K, Set<T>>, key: K | undefined, removed: T): void {
+  if (key === undefined) return;
+  const set = sets.get(key);
   set?.delete(removed);
-  if (set?.size === 0) sets.delete(owner);
+  if (set?.size === 0) sets.delete(key);
 }
 
 function namesOf(waiter: Waiter): number {

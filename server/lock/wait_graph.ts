@@ -42,7 +42,8 @@ type Actor = LockRequest | string;
  */
 export function findCycle(newcomer: Waiter): Cycle | undefined {
   if (hasChoice(newcomer) || !canBeWaitedFor(newcomer)) return undefined;
-  const waits = new Set([newcomer, ...waitsOf(requestOf(newcomer))]);
+  // Nobody waits behind a new request. A conversion passes others, so any wait of its actor may lead back.
+  const waits = new Set([newcomer, ...newcomer instanceof Conversion ? waitsOf(newcomer.request) : []]);
   return searchFrom([...waits].filter((each) => !hasChoice(each)), actorOf(requestOf(newcomer)));
 }
 

@@ -11,7 +11,7 @@
 import type { Fault } from "../../client/protocol/codes.ts";
 import { SILENT_BEATS_MAX } from "../../client/protocol/limits.ts";
 import type { TurnClock } from "../base/clock.ts";
-import { Deadlines, type Timed, type Timers } from "../base/deadlines.ts";
+import { Deadlines, STEPS_MIN, type Timed, type Timers } from "../base/deadlines.ts";
 import type { Log } from "../base/log.ts";
 import { Shares } from "../base/shares.ts";
 import { CLOSE, type Conversation } from "../dialect/conversation.ts";
@@ -140,7 +140,7 @@ export class Connections {
     this.#shares = new Shares("connectionsMax", options.limits.connectionsMax);
     this.scheduler = new Scheduler(options.clock);
     this.#awaited = new Deadlines(options.timers, (connection, now) => this.#timeOut(connection, now));
-    this.#heartbeats = new Heartbeats(options.timers);
+    this.#heartbeats = new Heartbeats(options.timers, () => this.#flush());
   }
 
   /** The number of open connections, including closing ones: each has a file descriptor. */
@@ -415,7 +415,10 @@ export class Connections {
     const accounts = [...Map.groupBy(fullestLast, ([, { account }]) => account).values()].map((unread) => {
       return { unread, bytes: unread.reduce((sum, [, { bytes }]) => sum + bytes, 0) };
     });
-    while (this.#unreadBytes > UNSENT_SHARE * this.limits.unsentBytesMax) {
+    const now = this.#options.clock.now();
+    for (let count = 0; this.#unreadBytes > UNSENT_SHARE * this.limits.unsentBytesMax; count++) {
+      // Thousands of locks may end with each: a later turn goes on, if there still is too much.
+      if (count >= STEPS_MIN && this.#options.timers.isLate(now)) return;
       const fullest = accounts.reduce((one, other) => other.bytes > one.bytes ? other : one);
       const [connection, { bytes, account }] = fullest.unread.pop()!;
       fullest.bytes -= bytes;
@@ -878,8 +881,15 @@ export class Pulse implements Timed {
 export class Heartbeats {
   readonly #pulses: Deadlines<Pulse>;
 
-  constructor(timers: Timers) {
-    this.#pulses = new Deadlines(timers, (pulse, now) => this.#expire(pulse, now));
+  /**
+   * `flush` is called after each deadline: the end of a session with thousands of locks has to count for the
+   * time of the turn before the next one begins.
+   */
+  constructor(timers: Timers, flush: () => void = () => {}) {
+    this.#pulses = new Deadlines(timers, (pulse, now) => {
+      this.#expire(pulse, now);
+      flush();
+    });
   }
 
   /** Records a frame of the peer. */

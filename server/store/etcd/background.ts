@@ -144,12 +144,14 @@ export class CallLimiter {
   readonly #waiting = new CallQueue();
   readonly #waitingNew = new CallQueue();
   readonly #quota: Quota;
+  readonly #most: number;
   #running = 0;
   #turns = 0;
 
-  /** `nextLook`: see {@link Quota}. */
-  constructor(nextLook: () => Promise<void>) {
-    this.#quota = new Quota(CALLS_PER_LOOK, nextLook);
+  /** `most` calls run at once, and `perLook` begin before `nextLook` has resolved: see {@link Quota}. */
+  constructor(nextLook: () => Promise<void>, { most = CALLS_MAX, perLook = CALLS_PER_LOOK } = {}) {
+    this.#most = most;
+    this.#quota = new Quota(perLook, nextLook);
   }
 
   /** Makes a call as soon as its turn has come. */
@@ -173,7 +175,7 @@ export class CallLimiter {
   }
 
   get #hasRoom(): boolean {
-    return this.#running < CALLS_MAX && !this.#quota.renewed;
+    return this.#running < this.#most && !this.#quota.renewed;
   }
 
   #begin(): void {
@@ -196,7 +198,7 @@ export class CallLimiter {
 
 /** Waiting calls: those of each session, by account, with whether they end with it. */
 class CallQueue {
-  readonly #accounts = new Map<unknown, Map<unknown, Map<() => void, boolean>>>();
+  readonly #accounts = new Map<unknown, Map<unknown, OrderedMap<() => void, boolean>>>();
 
   get isEmpty(): boolean {
     return this.#accounts.size === 0;
@@ -205,7 +207,7 @@ class CallQueue {
   /** Adds a call. All that are made for no session have one turn together. */
   add(go: () => void, { session, account = session, endsWithSession = false }: CallPriority): void {
     this.#accounts.getOrInsertComputed(account, () => new Map())
-      .getOrInsertComputed(session, () => new Map()).set(go, endsWithSession);
+      .getOrInsertComputed(session, () => new OrderedMap()).set(go, endsWithSession);
   }
 
   /** Removes the calls of a session that end with it. */
@@ -224,8 +226,8 @@ class CallQueue {
   take(): (() => void) | undefined {
     return takeTurn(this.#accounts, (sessions) =>
       takeTurn(sessions, (calls) => {
-        const [next] = calls.keys();
-        calls.delete(next as () => void);
+        const next = calls.firstKey;
+        calls.delete(next);
         return next;
       }));
   }
@@ -243,4 +245,19 @@ function takeTurn<G extends { readonly size: number }, T>(
     return taken;
   }
   return undefined;
+}
+
+/**
+ * A map that is emptied from its beginning, and never gets a deleted key again. A new iterator would pass all
+ * deleted keys before it finds the first one.
+ */
+export class OrderedMap<K, V> extends Map<K, V> {
+  readonly #keys = this.keys();
+  #first: K | undefined;
+
+  /** Its oldest key; it must have one. */
+  get firstKey(): K {
+    while (!this.has(this.#first as K) && this.size > 0) this.#first = this.#keys.next().value;
+    return this.#first as K;
+  }
 }

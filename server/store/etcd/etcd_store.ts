@@ -67,11 +67,13 @@ import type {
 import { covers } from "../../lock/mode.ts";
 import { modeAt } from "../../lock/paths.ts";
 import {
+  addTo,
   type ContinuedRequest,
   Conversion,
   LockRequest,
   Place,
   placesOf,
+  removeFrom,
   requestOf,
   SessionLocks,
   type Waiter,
@@ -88,7 +90,7 @@ import {
   type Store,
   type StoreEffect,
 } from "../store.ts";
-import { BackgroundWork, batched, Quota } from "./background.ts";
+import { BackgroundWork, batched, CallLimiter, Quota } from "./background.ts";
 import {
   type EtcdCalls,
   EtcdFault,
@@ -124,6 +126,7 @@ import {
   LocalRequest,
   mayCloseCircle,
   notHeld,
+  queuedConvertsOf,
   refused,
   refuseWait,
   type Reply,
@@ -198,6 +201,13 @@ const PROMOTION_OPERATIONS_MAX = 50;
 const PROMOTIONS_MAX = 64;
 /** Deadlines that are handled before the sockets have a turn: thousands may be due at once. */
 const DUE_PER_LOOK = 256;
+/** The same for tasks of requests: those that make no call would follow each other without a pause. */
+const TASKS_PER_LOOK = 256;
+/**
+ * Waits under way that may cause a search for a deadlock. Each daemon does that for all that it hears of
+ * together, and one may take 20 ms.
+ */
+export const SEARCHED_WAITS_MAX = 8;
 /**
  * Unanswered commands of all accounts, at which those who have many are held up. One account alone gets three
  * quarters: more than a session needs to renew all the locks at once that it may have by default.
@@ -224,6 +234,8 @@ export class EtcdStore implements Store {
   /** Requests that have waited long for their turn. They are due, too, as soon as etcd is silent. */
   readonly #undecided = new Set<LocalRequest | LocalConversion | Waiter>();
   readonly #dueQuota: Quota;
+  readonly #taskTurns: CallLimiter;
+  readonly #searchedWaits: CallLimiter;
   /** Makes effects from the mirror's data; the last one is in `#said`. */
   readonly #answers: Answers;
   #said: Effect | undefined;
@@ -257,6 +269,8 @@ export class EtcdStore implements Store {
     // Answers of etcd come outside of turns.
     this.#deadlines = new Heap(wake);
     this.#dueQuota = new Quota(DUE_PER_LOOK, options.nextLook);
+    this.#taskTurns = new CallLimiter(options.nextLook, { most: Infinity, perLook: TASKS_PER_LOOK });
+    this.#searchedWaits = new CallLimiter(options.nextLook, { most: SEARCHED_WAITS_MAX });
     this.#clocks.set(host.clock, host.zeroMs);
     const work = this.#work = new BackgroundWork(times.restMs, onBroken);
     const layout = this.#layout = new Layout(prefix);
@@ -314,17 +328,21 @@ export class EtcdStore implements Store {
     const sending = { names: request.names, mode: willWait ? "EX" : mode, paths: wanted.paths } as const;
     const turn = this.#order.enter(sending);
     this.#sessions.begin(session);
-    void this.#queue(request, async () => {
-      try {
-        await turn;
-        // A try takes no place in a queue, so later requests need not wait for its answer.
-        if (waitMs === 0) this.#order.leave(sending);
-        if (request.enough < request.places.length) await this.#askForAny(request);
-        else await this.#ask(request, request.names);
-      } finally {
-        this.#order.leave(sending);
-      }
+    request.pending = Promise.resolve(turn);
+    void this.#queue(request, () => {
+      // A try takes no place in a queue, so later requests need not wait for its answer.
+      if (waitMs === 0) this.#order.leave(sending);
+      return this.#askFirst(request).finally(() => this.#order.leave(sending));
     });
+  }
+
+  /** Sends an acquire whose turn has come. */
+  async #askFirst(request: LocalRequest): Promise<unknown> {
+    const { session, wanted: { owner, waitMs }, names, enough } = request;
+    if (enough < names.length) return await this.#askForAny(request);
+    const ask = () => this.#ask(request, names);
+    const isSearched = owner !== undefined && waitMs > 0 && this.#freeNames(request).length < enough;
+    return await (isSearched ? this.#searchedWaits.run(ask, session.caller) : ask());
   }
 
   /** Returns the names of a request at which nothing is in its way, as far as the mirror knows. */
@@ -733,7 +751,7 @@ export class EtcdStore implements Store {
     if (!session) return "ended";
     const asked = { session: session.id, request: target };
     // Those that have not begun are not carried out once they are answered.
-    const queued = [...session.queuedConverts].filter(({ request }) => request === target);
+    const queued = [...session.queuedConverts.byId.get(target) ?? []];
     for (const reply of queued) {
       this.#give(reply, refused(asked, "CANCELLED", `Cannot ${reply.what}: cancelled`));
     }
@@ -874,9 +892,17 @@ export class EtcdStore implements Store {
       this.#deadlines.remove(reply);
       this.#settle(session, reply);
       this.#setDue(begun, reply.dueMs);
-      await this.#convert(begun);
+      const convert = () => this.#convert(begun);
+      await (this.#mayWait(begun) ? this.#searchedWaits.run(convert, session.caller) : convert());
       if (reply.isGiven) await this.#takeConversionBack(begun);
     }, { isOrdered: true, waitMs, isConvert: true, needsMode: true });
+  }
+
+  /** Whether a conversion may have to wait, as far as the mirror knows. */
+  #mayWait({ lock, mode, waitMs }: LocalConversion): boolean {
+    const resource = this.#mirror.resources.get(lock.place.name);
+    const hasOthers = resource !== undefined && resource.held.size + resource.waiting > 1;
+    return waitMs > 0 && !covers(lock.mode, mode) && hasOthers;
   }
 
   async #convert(conversion: LocalConversion): Promise<void> {
@@ -1180,14 +1206,16 @@ export class EtcdStore implements Store {
   /** Runs a task after all earlier ones for a request. */
   #queue(
     request: LocalRequest,
-    work: () => Promise<void>,
+    work: () => Promise<unknown>,
     { isOrdered = false } = {},
   ): Promise<void> {
     const sending = isOrdered
       ? { names: request.names, mode: "EX", paths: request.paths } as const
       : undefined;
     if (sending) this.#order.join(sending);
-    const whole = request.pending.then(work).finally(() => sending && this.#order.leave(sending));
+    const whole = request.pending.then(async () => {
+      await this.#taskTurns.run(work, request.session.caller);
+    }).finally(() => sending && this.#order.leave(sending));
     return request.pending = this.#follow(request.session, whole);
   }
 
@@ -1559,7 +1587,7 @@ export class EtcdStore implements Store {
     const session = this.#sessions.all.get(id);
     if (!session) return [];
     const { reply } = session.requests.get(lock)?.conversion ?? {};
-    const queued = [...session.queuedConverts].filter((convert) => convert.lock === lock);
+    const queued = session.queuedConverts.byLock.get(lock) ?? [];
     return [...(reply?.isGiven === false ? [reply] : []), ...queued].map(({ request }) => request);
   }
 
@@ -2130,7 +2158,7 @@ export class EtcdStore implements Store {
     const message = "Cannot go on waiting: the daemon leaves service";
     for (const session of this.#sessions.all.values()) {
       if (session.terms.graceMs > 0) continue;
-      for (const reply of [...session.queuedConverts]) this.#give(reply, refused(reply, "DRAINING", message));
+      for (const reply of queuedConvertsOf(session)) this.#give(reply, refused(reply, "DRAINING", message));
       for (const request of session.requests.values()) {
         const { conversion, state, isLeaving, wanted } = request;
         if (conversion && !conversion.isLeaving) {
@@ -2218,14 +2246,19 @@ export class EtcdStore implements Store {
   #count(session: EtcdSession | undefined, command: Reply | LocalRequest): void {
     if (!session) return;
     session.unanswered.add(command);
-    if ("what" in command && command.isConvert) session.queuedConverts.add(command);
     this.#unanswered.add(session.account, 1);
+    if (!("what" in command && command.isConvert)) return;
+    addTo(session.queuedConverts.byId, command.request, command);
+    addTo(session.queuedConverts.byLock, command.lock, command);
   }
 
   /** Counts a command no longer: it is answered, or waits for others. */
   #settle(session: EtcdSession | undefined, command: Reply | LocalRequest): void {
     if (!session?.unanswered.delete(command)) return;
-    if ("what" in command) session.queuedConverts.delete(command);
+    if ("what" in command && command.isConvert) {
+      removeFrom(session.queuedConverts.byId, command.request, command);
+      removeFrom(session.queuedConverts.byLock, command.lock, command);
+    }
     this.#unanswered.add(session.account, -1);
     if (session.unanswered.size > 0) return;
     session.backlog?.resolve();

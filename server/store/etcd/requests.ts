@@ -26,6 +26,7 @@ import { compatible, covers } from "../../lock/mode.ts";
 import { modeAt, sortNames } from "../../lock/paths.ts";
 import { WARNING_SHARE } from "../../lock/request.ts";
 import { named } from "../../lock/slots.ts";
+import { OrderedMap } from "./background.ts";
 import type { EtcdFault } from "./calls.ts";
 import { requestId } from "./entries.ts";
 import type { Mirror } from "./mirror.ts";
@@ -286,7 +287,12 @@ export function mayCloseCircle(lock: LocalRequest, waitMs: number): boolean {
 export function convertsOf(session: EtcdSession | undefined): Reply[] {
   if (!session) return [];
   const begun = session.converting.values().map(({ reply }) => reply).filter(({ isGiven }) => !isGiven);
-  return [...begun, ...session.queuedConverts];
+  return [...begun, ...queuedConvertsOf(session)];
+}
+
+/** Returns those of them that have not begun. */
+export function queuedConvertsOf({ queuedConverts }: EtcdSession): Reply[] {
+  return [...queuedConverts.byId.values().flatMap((replies) => replies)];
 }
 
 /** A transaction for some names that was sent, or has to wait for others. */
@@ -301,9 +307,9 @@ export interface Sending {
 /** The transactions for one name in one mode, in their order. */
 interface Line {
   /** All, each with its number. */
-  readonly all: Map<Sending, number>;
+  readonly all: OrderedMap<Sending, number>;
   /** Those that wait at this name, each with what to call when that is over. */
-  readonly waiting: Map<number, () => void>;
+  readonly waiting: OrderedMap<number, () => void>;
 }
 
 /**
@@ -334,7 +340,10 @@ export class SendOrder {
     this.#count++;
     for (const name of sending.names) {
       this.#queues.getOrInsertComputed(name, () => new Map())
-        .getOrInsertComputed(modeAt(sending, name), () => ({ all: new Map(), waiting: new Map() }))
+        .getOrInsertComputed(
+          modeAt(sending, name),
+          () => ({ all: new OrderedMap(), waiting: new OrderedMap() }),
+        )
         .all.set(sending, this.#count);
     }
   }
@@ -348,10 +357,9 @@ export class SendOrder {
       if (own.size === 0) queue.delete(ownMode);
       if (queue.size === 0) this.#queues.delete(name);
       for (const [mode, { waiting }] of queue) {
-        for (const [number, go] of waiting) {
-          if (!isFirst(queue, mode, number)) break;
-          waiting.delete(number);
-          go();
+        while (waiting.size > 0 && isFirst(queue, mode, waiting.firstKey)) {
+          waiting.get(waiting.firstKey)!();
+          waiting.delete(waiting.firstKey);
         }
       }
     }
@@ -361,6 +369,6 @@ export class SendOrder {
 /** Whether no transaction before that with this number conflicts with its mode. */
 function isFirst(queue: ReadonlyMap<Mode, Line>, mode: Mode, number: number): boolean {
   return queue.entries().every(([other, { all }]) =>
-    compatible(mode, other) || all.values().next().value! >= number
+    compatible(mode, other) || all.get(all.firstKey)! >= number
   );
 }

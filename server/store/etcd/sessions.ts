@@ -95,8 +95,8 @@ export class EtcdSession {
   reading: Promise<void> = Promise.resolve();
   /** Its commands that are neither answered nor wait for locks of others. */
   readonly unanswered = new Set<Reply | LocalRequest>();
-  /** The converts among them: earlier commands for their locks come first. */
-  readonly queuedConverts = new Set<Reply>();
+  /** The converts among them, by their ids and by their locks: earlier commands for these come first. */
+  readonly queuedConverts = { byId: new Map<number, Set<Reply>>(), byLock: new Map<number, Set<Reply>>() };
   /** The present conversions of its locks, by the ids of their converts. */
   readonly converting = new Map<number, LocalConversion>();
   /** Resolves when all its commands are answered; set while its client is held up. */

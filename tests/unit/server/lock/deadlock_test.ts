@@ -295,10 +295,12 @@ Deno.test("[P-33] a circle is looked for among 20,000 locks and waits, and a wai
   match(message, /more than 20000 locks and waits are before it/);
 });
 
-Deno.test("[P-33] the waits of an owner for whom nobody waits do not count for that limit", () => {
+Deno.test("[P-33] the earlier waits of an owner do not count for that limit, also when others wait for it", () => {
   const bench = new LockBench();
   bench.open("a", "b");
-  for (let id = 1; id <= 400; id++) {
+  bench.acquire("b", 1, "EX", { name: "mine", owner: "o" });
+  bench.acquire("a", 1, "EX", { name: "mine" });
+  for (let id = 2; id <= 400; id++) {
     const names = Array.from({ length: 32 }, (_, index) => `n${id}-${index}`);
     bench.acquire("a", id, "EX", { names });
     bench.acquire("b", id, "EX", { names, owner: "o" });

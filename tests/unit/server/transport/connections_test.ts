@@ -324,6 +324,20 @@ Deno.test("Heartbeats leaves alone whoever is gone, has not said hello, or canno
   deepEqual([gone, stranger, mute].flatMap(({ said }) => said), []);
 });
 
+Deno.test("[P-86] Heartbeats gives few peers up in one turn when their ends take long", () => {
+  let runningMs = 0;
+  const timers = new Timers(() => runningMs);
+  const peers = Array.from({ length: 30 }, () => new Peer(100));
+  const ended = () => peers.filter(({ said }) => said.length > 1).length;
+  const heartbeats = new Heartbeats(timers, () => runningMs = ended() > 0 ? 1_000 : 0);
+  for (const { pulse } of peers) heartbeats.heard(pulse, 0);
+  timers.run(100);
+  timers.run(300);
+  equal(ended(), 4);
+  while (timers.nextMs() <= 300) timers.run(300);
+  equal(ended(), peers.length);
+});
+
 /** A client, and a scheduler whose clock goes only while it works. */
 function setUpScheduler() {
   const clock = { ms: 0 };

@@ -6,7 +6,7 @@
  */
 import { deepEqual, equal, ok } from "node:assert/strict";
 import type { Transaction } from "../../../../../server/store/etcd/calls.ts";
-import type { EtcdStore } from "../../../../../server/store/etcd/etcd_store.ts";
+import { type EtcdStore, SEARCHED_WAITS_MAX } from "../../../../../server/store/etcd/etcd_store.ts";
 import type { SessionId } from "../../../../../server/store/store.ts";
 import type { Acquire } from "../../../../../server/lock/commands.ts";
 import { Heap } from "../../../../../server/base/deadlines.ts";
@@ -590,7 +590,7 @@ Deno.test("[P-86] EtcdStore drops the breaks of a session that has ended before 
 });
 
 /** Has session `a` of the first store ask for locks, and returns that store. */
-function askMany(stage: FakeEtcdStage, wishes: readonly Pick<Acquire, "names" | "mode" | "waitMs">[]) {
+function askMany(stage: EtcdStage, wishes: readonly Pick<Acquire, "names" | "mode" | "waitMs">[]) {
   const [store, session] = [stage.stores[0]!, "a" as SessionId];
   store.openSession(session, undefined, 0);
   for (const [index, wish] of wishes.entries()) store.acquire({ session, request: index + 1, ...wish }, 0);
@@ -637,6 +637,46 @@ Deno.test("[P-86] EtcdStore makes few calls, and ends few of many locks, before 
   await tickAll(stage);
   await stage.settle();
   deepEqual([store.lockCount, stage.etcd.keys().filter((key) => key.startsWith("t/h/"))], [0, []]);
+});
+
+Deno.test("[P-86] EtcdStore does few commands that need no call before the sockets have a turn", async () => {
+  await using stage = new FakeEtcdStage({ daemons: 1 });
+  await playOnStores(stage, "a 1 EX -> +a1");
+  const look = holdSocketsUp(stage);
+  for (let request = 2; request < 2_002; request++) {
+    stage.home("a").release({ session: "a" as SessionId, request, lock: 1 }, 0);
+  }
+  await breathe();
+  const early = said(stage).length;
+  look();
+  await stage.settle();
+  ok(early <= 256, `${early} answers`);
+  equal(early + said(stage).length, 2_000);
+});
+
+Deno.test("[P-86] EtcdStore has few waits under way for which daemons may search for a deadlock", async () => {
+  const etcd = new FakeEtcd();
+  const calls = etcd.calls();
+  let [running, most] = [0, 0];
+  const transact = async (transaction: Transaction) => {
+    most = Math.max(most, ++running);
+    await breathe();
+    running--;
+    return await calls.transact(transaction);
+  };
+  await using stage = new EtcdStage({ daemons: 1, calls: () => ({ ...calls, transact }) });
+  const names = Array.from({ length: 40 }, (_, index) => `x${index}`);
+  const wishes = [...names, ...names].map((name) => ({ names: [name], mode: "PR", waitMs: 0 } as const));
+  const { store, session } = askMany(stage, wishes);
+  await stage.settle();
+  most = 0;
+  for (const [index, name] of names.entries()) {
+    const wish = { session, request: 100 + index, mode: "EX", waitMs: Infinity } as const;
+    if (index % 2 === 0) store.acquire({ ...wish, names: [name], owner: "o" }, 0);
+    else store.convert({ ...wish, lock: index + 1 });
+  }
+  await stage.settle();
+  deepEqual([most, store.waiterCount], [SEARCHED_WAITS_MAX, names.length]);
 });
 
 Deno.test("[P-27] EtcdStore sends no acquire that was cancelled while it waited for its turn", async () => {
