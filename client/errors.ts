@@ -59,7 +59,10 @@ export class LockError extends Error {
   }
 }
 
-/** `wait` expired; `blockedBy` names the parties that blocked the request. */
+/**
+ * `wait` expired; `blockedBy` names the parties that blocked the request. When no server answered, or let the
+ * client in, its `cause` is a {@link ConnectionError}.
+ */
 export class LockTimeoutError extends LockError {
   override readonly name: string = "LockTimeoutError";
 }

@@ -253,6 +253,8 @@ export interface LockSession {
   readonly clock: Clock;
   readonly requests: Requests;
   readonly isConnected: boolean;
+  /** Why a server has refused to resume it, if one did. */
+  readonly refusal: LockError | undefined;
   /** Renews leases while the program is busy; undefined without `liveness: "process"`. */
   readonly renewer: Renewer | undefined;
   /** Returns the milliseconds that the session still lives at least. Expires its lease when that is due. */
@@ -832,10 +834,12 @@ async function endOfWait(
   }
   if (signal?.aborted) return { reason: signal.reason, isAnswered: session.isConnected };
   // Made here, and not by the timer, so that its stack has the caller.
-  const message = `Cannot lock within ${wait} ms: the server does not answer`;
+  const { code, message: why } = session.refusal?.code === "UNAUTHENTICATED"
+    ? session.refusal
+    : { code: "UNREACHABLE", message: "the server does not answer" } as const;
+  const message = `Cannot lock within ${wait} ms: ${why}`;
+  const cause = new ConnectionError(message, { code });
   // A try has no time that could be over: its caller must not think that another one has the lock.
-  const reason = wait === 0 && !session.isConnected
-    ? new ConnectionError(message, { code: "UNREACHABLE" })
-    : new LockTimeoutError({ code: "TIMEOUT", message });
+  const reason = wait === 0 ? cause : new LockTimeoutError({ code: "TIMEOUT", message, cause });
   return { reason, isAnswered: false };
 }

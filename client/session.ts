@@ -139,6 +139,10 @@ export class Session implements ConnectionListener, LockSession {
     return this.#identity;
   }
 
+  get refusal(): LockError | undefined {
+    return this.#refusal;
+  }
+
   /** What ended the session; undefined while it lives. */
   get end(): ConnectionError | undefined {
     return this.#end;

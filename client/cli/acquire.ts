@@ -17,7 +17,6 @@ import { Connection, type ConnectionListener, Requests } from "../connection.ts"
 import { ConnectionError, LockError, LockLostError } from "../errors.ts";
 import { backoffMs, LASTING_CODES, pause, refusal } from "../failover.ts";
 import type { Lock } from "../lock.ts";
-import { MS_BY_UNIT } from "../protocol/duration.ts";
 import { LIFE_MS_MAX } from "../protocol/limits.ts";
 import type { HelloAnswer, Resume, ServerMessage } from "../protocol/messages.ts";
 import { PROTOCOL_VERSION } from "../protocol/version.ts";
@@ -25,7 +24,7 @@ import { EXIT_CODES, UsageError, type Words } from "./command.ts";
 import { acquireLock, withSignals } from "./lock.ts";
 import { type LockPlan, readLockPlan } from "./lock_options.ts";
 import { durationText, printData, process, tell } from "./output.ts";
-import { connectTo, inTime, readServers, type Servers } from "./session.ts";
+import { connectTo, inTime, REACH_MS, readServers, type Servers } from "./session.ts";
 
 /** Shortest `--ttl`: that of a grace, in milliseconds. */
 const TTL_MS_MIN = 1_000;
@@ -57,7 +56,7 @@ export async function acquire(words: Words): Promise<number> {
           throw new UsageError("Cannot print the key: its reader has ended");
         }
         signal.throwIfAborted();
-        if (keyFile !== undefined) writeFileSync(keyFile, text, { mode: 0o600 });
+        if (keyFile !== undefined) writeKeyFile(keyFile, text);
         isAcquired = true;
         // The client is not closed, which would end the session: only its connection ends, with this process.
         return EXIT_CODES.ok;
@@ -68,9 +67,7 @@ export async function acquire(words: Words): Promise<number> {
     });
   } finally {
     // Another command may have written its key meanwhile.
-    if (keyFile !== undefined && !isAcquired && readKeyFile(keyFile) === "") {
-      removeKeyFile(keyFile);
-    }
+    if (keyFile !== undefined && !isAcquired && readKeyFile(keyFile) === "") removeKeyFile(keyFile);
   }
 }
 
@@ -201,7 +198,7 @@ async function beginKeyFile(path: string, servers: Servers): Promise<void> {
     throw new LockError({ code: "BUSY", message });
   }
   try {
-    removeKeyFile(path);
+    if (isFile(path)) rmSync(path, { force: true });
     writeFileSync(path, "", { mode: 0o600, flag: "wx" });
   } catch (error) {
     if ((error as NodeJS.ErrnoException).code !== "EEXIST") throw keyFileError("write", path, error);
@@ -225,9 +222,24 @@ async function isHeld(key: Resume, servers: Servers): Promise<boolean> {
   }
 }
 
-/** Removes a key file. A device such as `/dev/null`, or a link such as `/dev/stdin`, stays. */
+function writeKeyFile(path: string, text: string): void {
+  try {
+    writeFileSync(path, text, { mode: 0o600 });
+  } catch (error) {
+    throw keyFileError("write", path, error);
+  }
+}
+
+/**
+ * Removes a key file that is of no more use, or says why not. A device such as `/dev/null`, or a link such as
+ * `/dev/stdin`, stays.
+ */
 function removeKeyFile(path: string): void {
-  if (isFile(path)) rmSync(path, { force: true });
+  try {
+    if (isFile(path)) rmSync(path, { force: true });
+  } catch (error) {
+    tell(keyFileError("remove", path, error).message);
+  }
 }
 
 /** Returns the text of a key file; none when there is no file, or a device or a link in its place. */
@@ -285,8 +297,8 @@ const ENDED = "the lock had ended before: its time was over, it was released, or
 /** How often a command resumes a session again that other commands took over. */
 const TAKEOVERS_MAX = 10;
 
-/** How long the daemons are tried by default, in milliseconds: one may be restarting. */
-const RESUME_MS = 10_000;
+/** No further round of attempts begins with less time than this, in milliseconds. */
+const ROUND_MS_MIN = 100;
 
 /**
  * Resumes a session at the daemon that has it.
@@ -294,7 +306,7 @@ const RESUME_MS = 10_000;
  * @throws {LockError} `SESSION_GONE` when no daemon of a directory has it.
  */
 async function resume(key: Resume, servers: Servers): Promise<ResumedSession> {
-  const { addresses, connectTimeoutMs = RESUME_MS } = servers;
+  const { addresses, connectTimeoutMs = REACH_MS } = servers;
   const untilMs = RUNTIME_CLOCK.now() + connectTimeoutMs;
   let refused: LockError | undefined;
   for (let round = 0;; round++) {
@@ -312,9 +324,9 @@ async function resume(key: Resume, servers: Servers): Promise<ResumedSession> {
     refused = failures.find(({ code }) => code === "UNAUTHENTICATED") ?? refused;
     const passing = failures.find(({ code }) => code !== "SESSION_GONE" && !LASTING_CODES.has(code));
     if (passing === undefined) throw refused ?? failures[0];
-    const delayMs = backoffMs(round, Math.random());
-    if (RUNTIME_CLOCK.now() + delayMs >= untilMs) throw refused ?? passing;
-    await pause(RUNTIME_CLOCK, delayMs, undefined);
+    const leftMs = untilMs - RUNTIME_CLOCK.now();
+    if (leftMs < ROUND_MS_MIN) throw refused ?? passing;
+    await pause(RUNTIME_CLOCK, Math.min(backoffMs(round, Math.random()), leftMs / 2), undefined);
   }
 }
 
@@ -324,26 +336,21 @@ interface ResumeOptions {
   readonly signal: AbortSignal;
 }
 
-/** By how many days the clock of another host may be ahead that resumed the session before. */
-const DAYS_AHEAD_MAX = 3;
-/** How often the time of each day is tried: another command may resume the session in the same moment. */
-const TRIES_PER_DAY = 3;
-
 /**
  * Resumes a session at one daemon. The ids of its hellos must rise ([P-16]), and the commands have nothing in
- * common but the time.
+ * common but the time. If another host's clock is ahead, the refusal tells the id to go on from.
  */
 async function resumeAt(address: URL, options: ResumeOptions): Promise<ResumedSession> {
-  for (let tries = 0;; tries++) {
-    const days = Math.floor(tries / TRIES_PER_DAY);
-    const session = new ResumedSession(Date.now() + days * MS_BY_UNIT.d);
+  for (let tries = 0, lastId = 0;; tries++) {
+    const session = new ResumedSession(Math.max(Date.now(), lastId));
     try {
       await session.open(address, options);
       return session;
     } catch (error) {
       session.leave();
-      const isLate = error instanceof LockError && error.code === "BAD_REQUEST";
-      if (!isLate || days === DAYS_AHEAD_MAX) throw error;
+      const [, told] = error instanceof LockError && /is not above (\d+)/.exec(error.message) || [];
+      if (told === undefined || tries === TAKEOVERS_MAX) throw error;
+      lastId = Number(told);
     }
   }
 }

@@ -17,8 +17,8 @@ import { onAbort } from "../abort.ts";
 import type { Client } from "../client.ts";
 import { RUNTIME_CLOCK } from "../clock.ts";
 import { isSettledFirst } from "../connection.ts";
-import { LockError, LockLostError } from "../errors.ts";
-import { shownAddress } from "../failover.ts";
+import { ConnectionError, LockError, LockLostError } from "../errors.ts";
+import { LASTING_CODES, shownAddress } from "../failover.ts";
 import type { Lock } from "../lock.ts";
 import { textFault } from "../protocol/text.ts";
 import type { StatusStream } from "../watch.ts";
@@ -84,6 +84,7 @@ export async function lead(words: Words): Promise<number> {
         // The daemon then needs no cancel, and no answer is awaited.
         void client.close();
       });
+      void tellRefusals(client.status());
       await client.lead(name, { value, labels, signal: ending.signal }, async ({ lock }) => {
         clearTimeout(patience);
         const code = await runHolding({ client, lock, plan, command, servers, signals });
@@ -96,6 +97,17 @@ export async function lead(words: Words): Promise<number> {
     signals.waiting.throwIfAborted();
     return exitCode;
   });
+}
+
+/** Says once when daemons begin to refuse a client, which goes on trying: it could never take over. */
+async function tellRefusals(status: StatusStream): Promise<void> {
+  let isTold = false;
+  for await (const event of status) {
+    if (event.type === "connected") isTold = false;
+    if (event.type !== "retrying" || isTold || !LASTING_CODES.has(event.error.code)) continue;
+    isTold = true;
+    tell(`${event.error.message}: still trying`);
+  }
 }
 
 /** Runs `work`, and turns a refusal of its lock, or a signal that ended the wait, into the exit code. */
@@ -278,6 +290,7 @@ export async function acquireLock(
   // While another host does the work of `once`, waiting is normal: cron should send no mail about it.
   const isQuiet = plan.isQuiet || (everyMs !== undefined && !isatty(2));
   const patience = isQuiet ? undefined : setTimeout(() => void tellHolder(client, plan.names), PATIENCE_MS);
+  let passing: LockError | undefined;
   try {
     for (const askedMs = RUNTIME_CLOCK.now();;) {
       const nowMs = RUNTIME_CLOCK.now();
@@ -285,9 +298,18 @@ export async function acquireLock(
       try {
         const overdue = everyMs === undefined ? undefined : Math.round(nowMs - startMs);
         return await askForLock(client, { ...plan, wait }, { signal, overdue });
-      } catch (error) {
-        const isPassing = error instanceof LockError && error.code === "STORE_UNAVAILABLE";
+      } catch (thrown) {
+        if (!(thrown instanceof LockError)) throw thrown;
+        // No other holder is the reason then, so `-E 0` must not hide it.
+        const error = thrown.code === "TIMEOUT" && thrown.cause instanceof ConnectionError
+          ? thrown.cause
+          : thrown;
+        // Nor is it when the daemon granted an earlier try too late, and keeps the name for `--at-least`.
+        if (passing && error.blockedBy.some(({ session }) => session === client.session)) throw passing;
+        const isPassing = error.code === "STORE_UNAVAILABLE" ||
+          (error.code === "UNREACHABLE" && waitMs === 0);
         if (!isPassing || RUNTIME_CLOCK.now() >= askedMs + patienceMs) throw error;
+        passing = error;
       }
       await isSettledFirst(new Promise((resolve) => setTimeout(resolve, STORE_PAUSE_MS)), signal);
       signal.throwIfAborted();

@@ -807,6 +807,8 @@ class _Session:
             self.send(request)
             while not request.answered.wait(away if wait is None else wait + ANSWER_SECONDS):
                 if self._socket is None and not wait:
+                    if any(isinstance(one, LockDenied) for one in list(self.failures.values())):
+                        raise LockDenied(f"Cannot {op}: {self.refusal()}", "UNAUTHENTICATED")
                     raise ServerGone(f"Cannot {op}: no server could be reached", "UNREACHABLE")
                 if wait is not None:
                     break
