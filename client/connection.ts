@@ -166,6 +166,8 @@ interface Pending {
   place: number | undefined;
   /** What to repeat over another connection; undefined for a request that belongs to one connection. */
   readonly frame: string | undefined;
+  /** What it changes, if a later request can change that again: the mode, `ttl` or value of a lock. */
+  readonly subject: string | undefined;
   /** When it was made, in monotonic milliseconds. */
   readonly madeMs: number;
   /** An error made by the caller, for its stack. */
@@ -226,6 +228,7 @@ export class Requests {
         op,
         place: undefined,
         frame: connection === undefined ? frame : undefined,
+        subject: subjectOf(op, fields),
         madeMs: this.#clock.now(),
         call,
         accept(answer) {
@@ -320,15 +323,24 @@ export class Requests {
 
   /**
    * Repeats the unanswered requests, in their original order, but those that the server still has: a refusal
-   * may be on its way, and a convert that is sent again after that begins anew.
+   * may be on its way, and a convert that is sent again after that begins anew. Nor is one repeated that
+   * could undo a later one, whose answer may come first: it is rejected.
    */
   repeat(waiting: ReadonlySet<number>): void {
     this.#renewals.clear();
     this.#others.clear();
     this.#sentCount = this.#readCount;
-    for (const [id, pending] of [...this.#pending]) {
+    const all = [...this.#pending];
+    const lastIds = new Map(all.map(([id, { subject }]) => [subject, id]));
+    for (const [id, pending] of all) {
+      const { op, frame, subject, call } = pending;
       pending.place = waiting.has(id) ? this.#readCount : undefined;
-      if (pending.frame !== undefined && !waiting.has(id)) this.#pass(id);
+      if (frame === undefined || waiting.has(id)) continue;
+      if (subject === undefined || lastIds.get(subject) === id) this.#pass(id);
+      else {this.fail(
+          id,
+          errorFrom({ code: "CANCELLED", message: `Cannot ${op}: a later one took its place` }, call),
+        );}
     }
   }
 
@@ -368,6 +380,10 @@ function inWholeMs(request: Record<string, unknown>): Record<string, unknown> {
     if (typeof ms === "number") request[field] = Math.ceil(ms);
   }
   return request;
+}
+
+function subjectOf(op: Operation, { lock, ttl }: { lock?: number; ttl?: number }): string | undefined {
+  return op === "convert" || op === "set" || (op === "renew" && ttl !== undefined) ? op + lock : undefined;
 }
 
 /** Returns the frame of a request that is sent `lateMs` after it was made: its times count from then. */

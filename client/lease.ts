@@ -141,7 +141,7 @@ export class Lease {
   /** Records that a renewal failed. */
   notRenewed(cause: unknown, asked?: AskedLife): void {
     if (asked !== undefined) this.#asked.delete(asked);
-    const isUnsure = cause instanceof LockError && cause.code === "STORE_UNAVAILABLE";
+    const isUnsure = cause instanceof LockError && ["STORE_UNAVAILABLE", "CANCELLED"].includes(cause.code);
     const { sinceMs = Infinity, lifeMs = Infinity } = this.#life ?? {};
     // The server may count the old duration or the new one ([P-43] of `docs/protocol.md`).
     if (isUnsure && asked !== undefined && asked.lifeMs < lifeMs) {

@@ -208,7 +208,9 @@ export interface Lock extends AsyncDisposable {
    * change the ttl. A fraction is rounded up, as in all times that are sent.
    *
    * @throws {LockLostError} when the lock has ended: a lost lock is never acquired again.
-   * @throws {LockError} with the code `STORE_UNAVAILABLE`: then the shorter of the two ttls counts.
+   * @throws {LockError} with the code `STORE_UNAVAILABLE`: then the shorter of the two ttls counts. So it does
+   *   after `CANCELLED`: the connection was lost, and a later call with a `ttl` took its place. Overlapping
+   *   calls of {@link convert} and {@link setValue} end in the same way.
    */
   renew(ttl?: number): Promise<void>;
   /**
@@ -655,7 +657,8 @@ export const ANSWER_MS = 2_000;
 export class Locks {
   readonly session: LockSession;
   readonly #locks = new Map<number, SessionLock>();
-  #lastReleaseAll = 0;
+  /** The ids of releases of all locks; all unanswered ones are among them. */
+  #releasesOfAll: number[] = [];
 
   constructor(session: LockSession) {
     this.session = session;
@@ -689,7 +692,7 @@ export class Locks {
         askedMs: sentMs,
       });
       this.#locks.set(lock.id, lock);
-      if (id < this.#lastReleaseAll && requests.has(this.#lastReleaseAll)) {
+      if (this.#releasesOfAll.some((request) => id < request && requests.has(request))) {
         // The server frees it, too ([P-45]): its caller must never get it.
         isLate = true;
         void lock.release();
@@ -720,7 +723,7 @@ export class Locks {
       }
       return released;
     });
-    this.#lastReleaseAll = request;
+    this.#releasesOfAll = [...this.#releasesOfAll.filter((id) => this.session.requests.has(id)), request];
     for (const lock of this.#locks.values()) if (lock.held) lock.releasing(answer);
     return answer;
   }

@@ -343,6 +343,8 @@ async function askForLock(
 async function tellHolder(client: Client, names: readonly string[]): Promise<void> {
   try {
     const reports = await Promise.all(names.map((name) => client.who(name)));
+    // A daemon that was away answers after the grant.
+    if (reports.some(({ held }) => held.some(({ session }) => session === client.session))) return;
     const report = reports.find(({ heldCount, outside, paths }) =>
       heldCount > 0 || outside !== null || paths
     ) ?? reports.find(({ waiting: [first] }) => first && first.session !== client.session);

@@ -1173,6 +1173,14 @@ class _Session:
             self._valid = 0.0 if "validFor" in answer else math.inf
         self._prove(answer, sent)
         waiting = set(answer.get("waiting", []))
+        # The copy of a request could undo a later one of its kind, whose answer may come first [P-42].
+        changes = [one for one in self._requests.values() if one.op in ("convert", "set", "renew")]
+        changes = [one for one in changes if one.op != "renew" or "ttl" in one.fields]
+        last = {(one.op, one.fields["lock"]): one for one in changes}
+        for one in changes:
+            if one.id not in waiting and last[one.op, one.fields["lock"]] is not one:
+                del self._requests[one.id]
+                one.settle({}, LockError(f"Cannot {one.op}: a later one took its place", "CANCELLED"))
         # A request that is sent again under its id is the same request [P-25, P-30, P-42]. But one that waits may
         # be refused at this moment, and a convert would then begin anew.
         again = [request.late_frame() for request in self._requests.values() if request.id not in waiting]

@@ -1,9 +1,9 @@
 // The client library with an access key: what its user sees of being let in, refused and sent away.
 import { equal, match, ok, rejects } from "node:assert/strict";
 import { connect, ConnectionError, LockError } from "../../client/mod.ts";
-import { runCommand } from "../support/command.ts";
+import { runCommand, startCommand } from "../support/command.ts";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
-import { within } from "../support/eventually.ts";
+import { eventually, within } from "../support/eventually.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
 
 Deno.test("[P-80] [P-84] a client locks with its access key, hears why it may not, and that it was sent away", async () => {
@@ -54,6 +54,31 @@ Deno.test("commands say that their access key is refused, though another daemon 
       match(errors, /Cannot tell who asks: want an access key/);
       equal(code, 77);
     }
+  }
+});
+
+Deno.test("commands that wait say that their access key is refused, whatever -E says", async () => {
+  using directory = temporaryDirectory();
+  using files = temporaryDirectory();
+  const [path, keyFile] = [`${files.path}/access-keys`, `${files.path}/key`];
+  writeAccessKeys(path, { alice: "read,acquire:*", bob: "read,acquire:*" });
+  Deno.writeTextFileSync(keyFile, testAccessKey("alice"));
+  await using daemon = await startDaemon(directory.path, ["--access-keys", path, "--refusal-pause", "1ms"]);
+  await using holder = await connect(daemon.url, { accessKey: testAccessKey("bob") });
+  await holder.acquire("a");
+  const start = (...words: string[]) =>
+    startCommand(daemon.url, [...words, "--access-key-file", keyFile, "--", "true"]);
+  const untilWaiting = (count: number) =>
+    eventually("it waits", async () => (await holder.who("a")).waitingCount === count);
+  await using lead = start("lead", "a");
+  await untilWaiting(1);
+  await using lock = start("lock", "a", "-w", "5", "-E", "0", "-q");
+  await untilWaiting(2);
+  writeAccessKeys(path, { bob: "read,acquire:*" });
+  await daemon.daemon.reloads.get("access-keys")?.();
+  equal((await within("lock", lock.status)).code, 77);
+  for (const command of [lock, lead]) {
+    await eventually("it says why", () => /no such access key/.test(command.errors));
   }
 });
 

@@ -11,6 +11,7 @@ import {
 } from "../support/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../support/etcd_cluster.ts";
 import { eventually, within } from "../support/eventually.ts";
+import { connectRaw } from "../support/raw_peer.ts";
 import { Relay } from "../support/relay.ts";
 import { runTool } from "../support/tools.ts";
 
@@ -211,6 +212,40 @@ Deno.test("renew and release succeed beside each other", () =>
     const [released] = await Promise.all([run(url, `release --key-file ${keyFile}`, 0), renew(), renew()]);
     equal(released.errors, "");
     await run(url, "lock deploy -n -- true", 0);
+  }));
+
+Deno.test("renew and release succeed after a command whose clock was far ahead", () =>
+  scene(async (daemon, keyFile) => {
+    await run(daemon.url, `acquire deploy --ttl 1m --key-file ${keyFile}`, 0);
+    const [, session, secret] = /KEY=(.+)\.(.+)/.exec(Deno.readTextFileSync(keyFile))!;
+    await using ahead = await connectRaw(daemon, "tcp", { hello: false });
+    ok((await ahead.ask({ id: 2 * Date.now(), op: "hello", version: 1, resume: { session, secret } })).ok);
+    await run(daemon.url, `renew --key-file ${keyFile}`, 0);
+    await run(daemon.url, `release --key-file ${keyFile}`, 0);
+  }));
+
+Deno.test("acquire says so and releases its lock when the folder of its key file is gone", () =>
+  scene(async ({ url }, keyFile) => {
+    await using client = await connect(url);
+    const held = await client.acquire("deploy");
+    Deno.mkdirSync(keyFile);
+    const acquiring = run(url, `acquire deploy --ttl 1m --key-file ${keyFile}/key`, 64);
+    await eventually("it waits", async () => (await client.who("deploy")).waitingCount === 1);
+    Deno.removeSync(keyFile, { recursive: true });
+    await held.release();
+    match((await acquiring).errors, /Cannot write --key-file .*: ENOENT/);
+    await client.acquire("deploy");
+  }));
+
+Deno.test("a command with -n goes on trying when its daemon falls silent after the hello", () =>
+  scene(async ({ tcpPort, url }) => {
+    using relay = await Relay.open(tcpPort);
+    relay.deafenAt("acquire");
+    const running = run(`distrilock://127.0.0.1:${relay.port}`, "lock a -n -E 0 --grace 12 -- echo ran", 0);
+    await using client = await connect(url);
+    await eventually("it is granted, unheard", async () => (await client.who("a")).heldCount === 1);
+    relay.deafenAt("");
+    equal((await running).output, "ran\n");
   }));
 
 Deno.test("acquire, renew and release refuse what they cannot do", async () => {

@@ -228,6 +228,48 @@ Deno.test("[I-17] Client ends a wait in time that has lived through a resume, wh
   await outcome;
 });
 
+Deno.test("[P-42] [I-1] Client does not send a convert, renew or set again that would undo a later one", async () => {
+  const opened = await openGraceful();
+  const lock = await grantedLock(opened, "a", { ttl: 30_000 });
+  const earlier = [lock.convert("PW"), lock.renew(1_000), lock.setValue("old")]
+    .map((request) => rejects(request, { code: "CANCELLED" }));
+  const later = [lock.convert("EX"), lock.renew(60_000), lock.setValue("new")];
+  const [convert, ...others] = opened.server.received.splice(0).slice(3);
+  opened.server.cut();
+  await resumeWith(opened, { locks: [{ ...heldBy(lock), mode: "PW" }], waiting: [convert!.id] });
+  const { server } = opened.network;
+  deepEqual(server.received, others);
+  await Promise.all(earlier);
+  ok(lock.remaining() < 1_000, "the server may count the shorter ttl");
+  server.say({ id: convert!.id, ok: true, lock: lock.id, mode: "EX", token: 7 });
+  for (const { id } of others) server.say({ id, ok: true, lock: lock.id });
+  await Promise.all(later);
+  deepEqual([lock.mode, lock.remaining() > 1_000], ["EX", true]);
+});
+
+Deno.test("[P-45] Client keeps a grant from its caller while any releaseAll that ends it is unanswered", async () => {
+  const opened = await openGraceful();
+  const { client, server } = opened;
+  await grantedLock(opened, "other");
+  const acquiring = client.acquire("a");
+  const releasing = [client.releaseAll(), client.releaseAll()];
+  await settle();
+  const [asked, first, second] = [
+    server.take("acquire"),
+    server.take("releaseAll"),
+    server.take("releaseAll"),
+  ];
+  server.say({ id: second.id, ok: true, released: 0 });
+  server.grant(asked);
+  server.say({ id: first.id, ok: true, released: 1 });
+  server.refuse(server.take("release").id, "NOT_HELD");
+  await Promise.all(releasing);
+  await settle();
+  const again = server.take("acquire");
+  server.grant(again);
+  equal((await acquiring).id, again.id);
+});
+
 Deno.test("Client tells a try that its server is unreachable, also while the grace lasts", async () => {
   const opened = await openGraceful();
   const lock = await grantedLock(opened, "a");
