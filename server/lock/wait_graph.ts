@@ -38,13 +38,16 @@ type Actor = LockRequest | string;
  * Returns the cycle that would exist if `newcomer` waited, beginning with a wait of its actor; undefined when
  * there is none. A conversion must be in the list of its resource already, since others wait for it there. A
  * request without an owner holds nothing for which others could wait, so it is never refused. A conversion
- * has its lock, so it may be, with or without an owner.
+ * has its lock, so it may be, with or without an owner. `most` locks and waits are searched.
  */
-export function findCycle(newcomer: Waiter): Cycle | undefined {
-  if (hasChoice(newcomer) || !canBeWaitedFor(newcomer)) return undefined;
+export function findCycle(newcomer: Waiter, most = SEARCHED_MAX): Cycle | undefined {
+  const { session, wanted: { owner = "" } } = requestOf(newcomer);
+  if (hasChoice(newcomer)) return undefined;
+  if (most < SEARCHED_MAX && (session.requestsOfOwner.get(owner)?.size ?? 0) > most) return "too long";
+  if (!canBeWaitedFor(newcomer)) return undefined;
   // Nobody waits behind a new request. A conversion passes others, so any wait of its actor may lead back.
   const waits = new Set([newcomer, ...newcomer instanceof Conversion ? waitsOf(newcomer.request) : []]);
-  return searchFrom([...waits].filter((each) => !hasChoice(each)), actorOf(requestOf(newcomer)));
+  return searchFrom([...waits].filter((each) => !hasChoice(each)), actorOf(requestOf(newcomer)), most);
 }
 
 /**
@@ -79,7 +82,7 @@ function searchFrom(frontier: Waiter[], goal: Actor, most = SEARCHED_MAX): Cycle
       for (const next of waitsOf(blocker.request)) {
         if (hasChoice(next)) continue;
         steps.set(next, { from: waiter, blocker });
-        frontier.push(next);
+        if (frontier.push(next) > most) return "too long";
       }
     }
   }

@@ -99,9 +99,9 @@ export class Quota {
     this.#nextLook = nextLook;
   }
 
-  /** Counts one piece of work; returns {@link renewed}. */
-  use(): Promise<void> | undefined {
-    if (++this.#used < this.#most) return undefined;
+  /** Counts pieces of work; returns {@link renewed}. */
+  use(count = 1): Promise<void> | undefined {
+    if ((this.#used += count) < this.#most) return undefined;
     return this.renewed ??= this.#nextLook().then(() => {
       this.#used = 0;
       this.renewed = undefined;

@@ -203,11 +203,10 @@ const PROMOTIONS_MAX = 64;
 const DUE_PER_LOOK = 256;
 /** The same for tasks of requests: those that make no call would follow each other without a pause. */
 const TASKS_PER_LOOK = 256;
-/**
- * Waits under way that may cause a search for a deadlock. Each daemon does that for all that it hears of
- * together, and one may take 20 ms.
- */
-export const SEARCHED_WAITS_MAX = 8;
+/** A longer queue is looked through only as far as {@link SCANNED_PER_LOOK} allows. */
+const SHORT_QUEUE_MAX = 64;
+/** Waits in such queues that are looked at before the sockets have a turn: each change asks for it. */
+const SCANNED_PER_LOOK = 20_000;
 /**
  * Unanswered commands of all accounts, at which those who have many are held up. One account alone gets three
  * quarters: more than a session needs to renew all the locks at once that it may have by default.
@@ -235,7 +234,10 @@ export class EtcdStore implements Store {
   readonly #undecided = new Set<LocalRequest | LocalConversion | Waiter>();
   readonly #dueQuota: Quota;
   readonly #taskTurns: CallLimiter;
-  readonly #searchedWaits: CallLimiter;
+  readonly #scanQuota: Quota;
+  /** Names with long queues at which waits may be granted, once there is time to look. */
+  readonly #unscanned = new Set<string>();
+  #isSearching = false;
   /** Makes effects from the mirror's data; the last one is in `#said`. */
   readonly #answers: Answers;
   #said: Effect | undefined;
@@ -270,7 +272,7 @@ export class EtcdStore implements Store {
     this.#deadlines = new Heap(wake);
     this.#dueQuota = new Quota(DUE_PER_LOOK, options.nextLook);
     this.#taskTurns = new CallLimiter(options.nextLook, { most: Infinity, perLook: TASKS_PER_LOOK });
-    this.#searchedWaits = new CallLimiter(options.nextLook, { most: SEARCHED_WAITS_MAX });
+    this.#scanQuota = new Quota(SCANNED_PER_LOOK, options.nextLook);
     this.#clocks.set(host.clock, host.zeroMs);
     const work = this.#work = new BackgroundWork(times.restMs, onBroken);
     const layout = this.#layout = new Layout(prefix);
@@ -329,20 +331,16 @@ export class EtcdStore implements Store {
     const turn = this.#order.enter(sending);
     this.#sessions.begin(session);
     request.pending = Promise.resolve(turn);
-    void this.#queue(request, () => {
-      // A try takes no place in a queue, so later requests need not wait for its answer.
-      if (waitMs === 0) this.#order.leave(sending);
-      return this.#askFirst(request).finally(() => this.#order.leave(sending));
+    void this.#queue(request, async () => {
+      try {
+        // A try takes no place in a queue, so later requests need not wait for its answer.
+        if (waitMs === 0) this.#order.leave(sending);
+        if (request.enough < request.places.length) await this.#askForAny(request);
+        else await this.#ask(request, request.names);
+      } finally {
+        this.#order.leave(sending);
+      }
     });
-  }
-
-  /** Sends an acquire whose turn has come. */
-  async #askFirst(request: LocalRequest): Promise<unknown> {
-    const { session, wanted: { owner, waitMs }, names, enough } = request;
-    if (enough < names.length) return await this.#askForAny(request);
-    const ask = () => this.#ask(request, names);
-    const isSearched = owner !== undefined && waitMs > 0 && this.#freeNames(request).length < enough;
-    return await (isSearched ? this.#searchedWaits.run(ask, session.caller) : ask());
   }
 
   /** Returns the names of a request at which nothing is in its way, as far as the mirror knows. */
@@ -892,17 +890,9 @@ export class EtcdStore implements Store {
       this.#deadlines.remove(reply);
       this.#settle(session, reply);
       this.#setDue(begun, reply.dueMs);
-      const convert = () => this.#convert(begun);
-      await (this.#mayWait(begun) ? this.#searchedWaits.run(convert, session.caller) : convert());
+      await this.#convert(begun);
       if (reply.isGiven) await this.#takeConversionBack(begun);
     }, { isOrdered: true, waitMs, isConvert: true, needsMode: true });
-  }
-
-  /** Whether a conversion may have to wait, as far as the mirror knows. */
-  #mayWait({ lock, mode, waitMs }: LocalConversion): boolean {
-    const resource = this.#mirror.resources.get(lock.place.name);
-    const hasOthers = resource !== undefined && resource.held.size + resource.waiting > 1;
-    return waitMs > 0 && !covers(lock.mode, mode) && hasOthers;
   }
 
   async #convert(conversion: LocalConversion): Promise<void> {
@@ -1206,16 +1196,16 @@ export class EtcdStore implements Store {
   /** Runs a task after all earlier ones for a request. */
   #queue(
     request: LocalRequest,
-    work: () => Promise<unknown>,
+    work: () => Promise<void>,
     { isOrdered = false } = {},
   ): Promise<void> {
     const sending = isOrdered
       ? { names: request.names, mode: "EX", paths: request.paths } as const
       : undefined;
     if (sending) this.#order.join(sending);
-    const whole = request.pending.then(async () => {
-      await this.#taskTurns.run(work, request.session.caller);
-    }).finally(() => sending && this.#order.leave(sending));
+    const whole = request.pending.then(() => this.#taskTurns.run(work, request.session.caller)).finally(() =>
+      sending && this.#order.leave(sending)
+    );
     return request.pending = this.#follow(request.session, whole);
   }
 
@@ -1529,6 +1519,7 @@ export class EtcdStore implements Store {
     for (const waiter of this.#mirror.victims) {
       if (requestOf(waiter).session.id === session.id) this.#breakCircle(waiter, findCycle(waiter) ?? []);
     }
+    this.#searchLater(session.id);
     const waits = [...session.requests.values()].filter((one) => one.state === "waiting" || one.conversion);
     for (const name of new Set(waits.flatMap(({ names }) => names))) this.#promoteAt(name);
   }
@@ -1812,6 +1803,8 @@ export class EtcdStore implements Store {
       }
       case "circle":
         return this.#breakCircle(event.waiter, event.cycle);
+      case "unsearched":
+        return this.#searchLater(event.id);
       case "session": {
         const session = this.#sessions.all.get(event.id);
         const { run, daemon } = event.session.value;
@@ -1902,6 +1895,27 @@ export class EtcdStore implements Store {
     if (session.notes.length > most) this.#deleteLater(session, session.notes.splice(0, 1));
   }
 
+  /** Begins the long searches for deadlocks that a session needs: one at a time, and sessions take turns. */
+  #searchLater(session: SessionId): void {
+    const { unsearched } = this.#mirror;
+    if (this.#isSearching || !this.#sessions.all.has(session) || !unsearched.has(session)) return;
+    const search = async () => {
+      for (let isFound = true; isFound && !this.#work.isClosed;) {
+        isFound = false;
+        for (const id of [...unsearched.keys()].filter((id) => this.#sessions.all.has(id))) {
+          await this.#options.nextLook();
+          isFound = true;
+          const [waiter] = unsearched.get(id) ?? [];
+          const cycle = waiter && this.#mirror.search(waiter);
+          if (cycle) this.#breakCircle(waiter, cycle);
+        }
+      }
+      this.#isSearching = false;
+    };
+    this.#isSearching = true;
+    void this.#work.run(search());
+  }
+
   /** Withdraws a wait of this daemon that has caused a deadlock. */
   #breakCircle(waiter: Waiter, cycle: Cycle): void {
     const request = this.#localOf(requestOf(waiter));
@@ -1957,6 +1971,7 @@ export class EtcdStore implements Store {
       if (!resource.queue?.size && resource.conversions.size === 0) continue;
       // Nothing changes for those who wait: its mode stays held, also beside one that converts.
       if (resource.countOf(mode) > 2 && !known.conversion) continue;
+      if (!this.#mayScan(resource)) continue;
       for (const waiter of grantable(resource, known)) {
         const promotion = found.has(waiter) || this.#isOver(waiter)
           ? undefined
@@ -1973,10 +1988,31 @@ export class EtcdStore implements Store {
     return [...found.values()];
   }
 
+  /** Returns whether there is time to look through the queue of a name now, and counts that. */
+  #mayScan({ waiting }: Resource): boolean {
+    if (waiting <= SHORT_QUEUE_MAX) return true;
+    if (this.#scanQuota.renewed) return false;
+    void this.#scanQuota.use(waiting);
+    return true;
+  }
+
+  /** Does what {@link #promoteAt} had no time for. */
+  async #promoteUnscanned(): Promise<void> {
+    for (const name of this.#unscanned) {
+      while (this.#scanQuota.renewed) await this.#scanQuota.renewed;
+      this.#unscanned.delete(name);
+      this.#promoteAt(name);
+    }
+  }
+
   /** Grants waits of this daemon at a name that nothing blocks any more, and that no release can grant. */
   #promoteAt(name: string): void {
     const resource = this.#mirror.resources.get(name);
-    if (!resource) return;
+    if (!resource || this.#unscanned.has(name)) return;
+    if (!this.#mayScan(resource)) {
+      if (this.#unscanned.add(name).size === 1) void this.#work.run(this.#promoteUnscanned());
+      return;
+    }
     for (const waiter of grantable(resource)) {
       const session = this.#sessions.all.get(requestOf(waiter).session.id);
       if (session?.stage !== "active" || this.#isOver(waiter)) continue;

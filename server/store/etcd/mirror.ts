@@ -16,7 +16,16 @@ import type { Mode } from "../../../client/protocol/modes.ts";
 import type { SessionId } from "../../lock/commands.ts";
 import { allConflict, compatible, CONFLICTS, MODE_BIT } from "../../lock/mode.ts";
 import { modeAt } from "../../lock/paths.ts";
-import { Conversion, LockRequest, Place, requestOf, SessionLocks, type Waiter } from "../../lock/request.ts";
+import {
+  addTo,
+  Conversion,
+  LockRequest,
+  Place,
+  removeFrom,
+  requestOf,
+  SessionLocks,
+  type Waiter,
+} from "../../lock/request.ts";
 import { Resource } from "../../lock/resource.ts";
 import { type Cycle, findCycle } from "../../lock/wait_graph.ts";
 import { type Change, type Entry, type EtcdCalls, EtcdFault } from "./calls.ts";
@@ -63,6 +72,8 @@ export type ClusterEvent =
   | { readonly what: "converting" | "not-converted"; readonly conversion: Conversion }
   /** A deadlock: the last request that began to wait must be withdrawn. */
   | { readonly what: "circle"; readonly waiter: Waiter; readonly cycle: Cycle }
+  /** A wait of this session has to be searched for a deadlock: see {@link Mirror.unsearched}. */
+  | { readonly what: "unsearched"; readonly id: SessionId }
   | { readonly what: "session"; readonly id: SessionId; readonly session: KnownSession }
   | { readonly what: "session-gone"; readonly id: SessionId }
   | { readonly what: "time"; readonly value: TimeValue };
@@ -135,6 +146,9 @@ interface Step {
   readonly sessionsGone: SessionId[];
 }
 
+/** How many locks and waits are searched for a deadlock when a wait begins. */
+const SEARCHED_AT_ONCE_MAX = 64;
+
 /** The state of the cluster at one revision. */
 export class Mirror {
   readonly layout: Layout;
@@ -148,6 +162,11 @@ export class Mirror {
   readonly requests = new Map<string, LockRequest>();
   /** Waits that caused a deadlock: their daemons withdraw them, and until then they block no others. */
   readonly victims = new Set<Waiter>();
+  /**
+   * Waits that need a long {@link search} for a deadlock, by their sessions. That is left to their own
+   * daemon, for when it has time: thousands may begin at once.
+   */
+  readonly unsearched = new Map<SessionId, Set<Waiter>>();
   revision = 0;
   readonly #run: string;
   readonly #monotonic: (moment: Moment) => number;
@@ -444,7 +463,13 @@ export class Mirror {
 
   #dequeue(request: LockRequest): void {
     for (const place of request.places) place.resource.queue?.remove(place);
-    if (!this.victims.delete(request)) request.session.waitedEnough(request);
+    this.#waitedEnough(request);
+  }
+
+  #waitedEnough(waiter: Waiter): void {
+    const { session } = requestOf(waiter);
+    removeFrom(this.unsearched, session.id, waiter);
+    if (!this.victims.delete(waiter)) session.waitedEnough(waiter);
   }
 
   #end(id: string, request: LockRequest, { events, touched, sessionsGone }: Step): void {
@@ -504,19 +529,36 @@ export class Mirror {
     conversion.state = "ended";
     request.conversion = undefined;
     request.session.conversions.delete(id);
-    if (!this.victims.delete(conversion)) request.session.waitedEnough(conversion);
+    this.#waitedEnough(conversion);
     resource.removeConversion(conversion);
     this.#conversions.delete(this.#keyOf.get(conversion) ?? "");
     this.#keyOf.delete(conversion);
   }
 
-  /** Marks a new wait as a victim if it closes a cycle: for others it then no longer waits. */
   #findCircle(waiter: Waiter, events: ClusterEvent[]): void {
+    const cycle = findCycle(waiter, SEARCHED_AT_ONCE_MAX);
+    const { id } = requestOf(waiter).session;
+    if (cycle === "too long") {
+      addTo(this.unsearched, id, waiter);
+      events.push({ what: "unsearched", id });
+    } else if (cycle) {
+      this.#markVictim(waiter);
+      events.push({ what: "circle", waiter, cycle });
+    }
+  }
+
+  /** Returns the cycle of a wait that is {@link unsearched}, which then is a victim. */
+  search(waiter: Waiter): Cycle | undefined {
+    removeFrom(this.unsearched, requestOf(waiter).session.id, waiter);
     const cycle = findCycle(waiter);
-    if (!cycle) return;
+    if (cycle) this.#markVictim(waiter);
+    return cycle;
+  }
+
+  /** For others it no longer waits. */
+  #markVictim(waiter: Waiter): void {
     this.victims.add(waiter);
     requestOf(waiter).session.waitedEnough(waiter);
-    events.push({ what: "circle", waiter, cycle });
   }
 }
 

@@ -6,7 +6,8 @@
  */
 import { deepEqual, equal, ok } from "node:assert/strict";
 import type { Transaction } from "../../../../../server/store/etcd/calls.ts";
-import { type EtcdStore, SEARCHED_WAITS_MAX } from "../../../../../server/store/etcd/etcd_store.ts";
+import { Mirror } from "../../../../../server/store/etcd/mirror.ts";
+import type { EtcdStore } from "../../../../../server/store/etcd/etcd_store.ts";
 import type { SessionId } from "../../../../../server/store/store.ts";
 import type { Acquire } from "../../../../../server/lock/commands.ts";
 import { Heap } from "../../../../../server/base/deadlines.ts";
@@ -590,7 +591,7 @@ Deno.test("[P-86] EtcdStore drops the breaks of a session that has ended before 
 });
 
 /** Has session `a` of the first store ask for locks, and returns that store. */
-function askMany(stage: EtcdStage, wishes: readonly Pick<Acquire, "names" | "mode" | "waitMs">[]) {
+function askMany(stage: FakeEtcdStage, wishes: readonly Pick<Acquire, "names" | "mode" | "waitMs">[]) {
   const [store, session] = [stage.stores[0]!, "a" as SessionId];
   store.openSession(session, undefined, 0);
   for (const [index, wish] of wishes.entries()) store.acquire({ session, request: index + 1, ...wish }, 0);
@@ -654,29 +655,61 @@ Deno.test("[P-86] EtcdStore does few commands that need no call before the socke
   equal(early + said(stage).length, 2_000);
 });
 
-Deno.test("[P-86] EtcdStore has few waits under way for which daemons may search for a deadlock", async () => {
-  const etcd = new FakeEtcd();
-  const calls = etcd.calls();
-  let [running, most] = [0, 0];
-  const transact = async (transaction: Transaction) => {
-    most = Math.max(most, ++running);
-    await breathe();
-    running--;
-    return await calls.transact(transaction);
+/** Has `a` hold the names 1 to 100 for as many owners, each but the last of which waits for the next name. */
+async function chainOfOwners(stage: FakeEtcdStage) {
+  const { store, session } = askMany(stage, []);
+  const ask = (request: number, owner: number, name: number) => {
+    store.acquire(
+      { session, request, names: [`${name}`], mode: "EX", waitMs: Infinity, owner: `${owner}` },
+      0,
+    );
   };
-  await using stage = new EtcdStage({ daemons: 1, calls: () => ({ ...calls, transact }) });
-  const names = Array.from({ length: 40 }, (_, index) => `x${index}`);
-  const wishes = [...names, ...names].map((name) => ({ names: [name], mode: "PR", waitMs: 0 } as const));
-  const { store, session } = askMany(stage, wishes);
+  for (let owner = 1; owner <= 100; owner++) ask(owner, owner, owner);
   await stage.settle();
-  most = 0;
-  for (const [index, name] of names.entries()) {
-    const wish = { session, request: 100 + index, mode: "EX", waitMs: Infinity } as const;
-    if (index % 2 === 0) store.acquire({ ...wish, names: [name], owner: "o" }, 0);
-    else store.convert({ ...wish, lock: index + 1 });
+  for (let owner = 1; owner < 100; owner++) ask(100 + owner, owner, owner + 1);
+  await stage.settle();
+  said(stage);
+  return ask;
+}
+
+Deno.test("[P-33] [P-86] EtcdStore leaves the search for a long circle to the daemon of the wait", async () => {
+  await using stage = new FakeEtcdStage({ daemons: 2 });
+  const ask = await chainOfOwners(stage);
+  const searches = await countCalls(Mirror.prototype, "search", async () => {
+    ask(200, 100, 1);
+    await stage.settle();
+  });
+  deepEqual([said(stage), searches], [["refused a200 DEADLOCK"], 1]);
+});
+
+Deno.test("[P-86] EtcdStore looks through few long queues before the sockets have a turn, and misses none", async () => {
+  await using stage = new FakeEtcdStage({
+    daemons: 1,
+    limits: { locksMax: 1e5, locksPerSessionMax: 1e5, waitersPerSessionMax: 1e5 },
+  });
+  const names = Array.from({ length: 31 }, (_, index) => `x${index}`);
+  const wait = { names: [...names, "y"], mode: "CR", waitMs: Infinity } as const;
+  const { store, session } = askMany(stage, [
+    { names: ["y"], mode: "EX", waitMs: 0 },
+    ...Array(200).fill(wait),
+  ]);
+  await stage.settle();
+  stage.etcd.isHeldBack = true;
+  for (let request = 300; request < 320; request++) {
+    store.acquire({ session, request, names, mode: "NL", waitMs: 0 }, 0);
   }
+  store.release({ session, request: 400, lock: 1 });
+  await store.settled();
+  const look = holdSocketsUp(stage);
+  const scans = await countCalls(WaitQueue.prototype, "inOrder", async () => {
+    stage.etcd.isHeldBack = false;
+    stage.etcd.tell();
+    await breathe();
+  });
+  look();
   await stage.settle();
-  deepEqual([most, store.waiterCount], [SEARCHED_WAITS_MAX, names.length]);
+  ok(scans < 200, `${scans} queues`);
+  equal(store.waiterCount, 0);
 });
 
 Deno.test("[P-27] EtcdStore sends no acquire that was cancelled while it waited for its turn", async () => {
