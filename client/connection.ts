@@ -316,6 +316,12 @@ export class Requests {
     for (const { op, frame } of this.#pending.values()) if (op === "acquire") renewer.expect(frame!);
   }
 
+  /** Whether any convert of a lock has no answer yet. */
+  isConverting(lock: number): boolean {
+    const wanted = subjectOf("convert", { lock });
+    return [...this.#pending.values()].some(({ subject }) => subject === wanted);
+  }
+
   /** Whether a request has no answer yet. */
   has(id: number): boolean {
     return this.#pending.has(id);
@@ -382,8 +388,12 @@ function inWholeMs(request: Record<string, unknown>): Record<string, unknown> {
   return request;
 }
 
-function subjectOf(op: Operation, { lock, ttl }: { lock?: number; ttl?: number }): string | undefined {
-  return op === "convert" || op === "set" || (op === "renew" && ttl !== undefined) ? op + lock : undefined;
+function subjectOf(
+  op: Operation,
+  fields: { lock?: number; ttl?: number; value?: string },
+): string | undefined {
+  const { lock, ttl, value } = fields;
+  return lock !== undefined && (op === "convert" || (ttl ?? value) !== undefined) ? op + lock : undefined;
 }
 
 /** Returns the frame of a request that is sent `lateMs` after it was made: its times count from then. */

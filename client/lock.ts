@@ -208,9 +208,9 @@ export interface Lock extends AsyncDisposable {
    * change the ttl. A fraction is rounded up, as in all times that are sent.
    *
    * @throws {LockLostError} when the lock has ended: a lost lock is never acquired again.
-   * @throws {LockError} with the code `STORE_UNAVAILABLE`: then the shorter of the two ttls counts. So it does
-   *   after `CANCELLED`: the connection was lost, and a later call with a `ttl` took its place. Overlapping
-   *   calls of {@link convert} and {@link setValue} end in the same way.
+   * @throws {LockError} with the code `STORE_UNAVAILABLE`: then the shorter of the two ttls counts. So it
+   *   does after `CANCELLED`: the connection was lost, and a later call with a `ttl` took its place.
+   *   Overlapping calls of {@link convert} and {@link setValue} end in the same way.
    */
   renew(ttl?: number): Promise<void>;
   /**
@@ -295,8 +295,6 @@ class SessionLock implements Lock {
   // What changes is private, so that a program may freeze the lock.
   #mode: Mode;
   #expires: number | undefined;
-  /** The id of the last request to convert it. */
-  #lastConvert = 0;
   readonly #locks: Locks;
   readonly #session: LockSession;
   readonly #listeners: LockListeners;
@@ -398,7 +396,6 @@ class SessionLock implements Lock {
       { lock: this.id, mode, wait },
       (answer) => this.#converted(answer),
     );
-    this.#lastConvert = asked.id;
     const end = await endOfWait(this.#session, asked, { wait, signal });
     if (end === undefined) return await keepingAlive(this.#session.clock, this.#heeding(asked.answer));
     const withdrawn = requests.withdraw(asked);
@@ -488,7 +485,7 @@ class SessionLock implements Lock {
   /** Handles a resume that found the lock in another mode. */
   resumed(now: Pick<Lock, "mode" | "token">): void {
     // A convert was done, and its answer is lost. What follows may be a refusal.
-    if (this.#session.requests.has(this.#lastConvert)) this.#converted(now);
+    if (this.#session.requests.isConverting(this.id)) this.#converted(now);
     // The daemon answered a convert when it could not reach its store.
     else this.convert(this.mode).catch(() => {});
   }

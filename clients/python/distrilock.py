@@ -1174,8 +1174,8 @@ class _Session:
         self._prove(answer, sent)
         waiting = set(answer.get("waiting", []))
         # The copy of a request could undo a later one of its kind, whose answer may come first [P-42].
-        changes = [one for one in self._requests.values() if one.op in ("convert", "set", "renew")]
-        changes = [one for one in changes if one.op != "renew" or "ttl" in one.fields]
+        changes = [one for one in self._requests.values() if "lock" in one.fields]
+        changes = [one for one in changes if one.fields.keys() & {"mode", "ttl", "value"}]
         last = {(one.op, one.fields["lock"]): one for one in changes}
         for one in changes:
             if one.id not in waiting and last[one.op, one.fields["lock"]] is not one:

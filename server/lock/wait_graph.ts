@@ -34,20 +34,28 @@ const SEARCHED_AGAIN_MAX = 1_000;
 
 type Actor = LockRequest | string;
 
+interface Search {
+  /** How many locks and waits are searched. */
+  readonly most?: number;
+  /** Whether a wait is about to end: it is left out. */
+  readonly isOver?: ((waiter: Waiter) => boolean) | undefined;
+}
+
 /**
  * Returns the cycle that would exist if `newcomer` waited, beginning with a wait of its actor; undefined when
  * there is none. A conversion must be in the list of its resource already, since others wait for it there. A
  * request without an owner holds nothing for which others could wait, so it is never refused. A conversion
- * has its lock, so it may be, with or without an owner. `most` locks and waits are searched.
+ * has its lock, so it may be, with or without an owner.
  */
-export function findCycle(newcomer: Waiter, most = SEARCHED_MAX): Cycle | undefined {
+export function findCycle(newcomer: Waiter, { most = SEARCHED_MAX, isOver }: Search = {}): Cycle | undefined {
   const { session, wanted: { owner = "" } } = requestOf(newcomer);
   if (hasChoice(newcomer)) return undefined;
   if (most < SEARCHED_MAX && (session.requestsOfOwner.get(owner)?.size ?? 0) > most) return "too long";
   if (!canBeWaitedFor(newcomer)) return undefined;
   // Nobody waits behind a new request. A conversion passes others, so any wait of its actor may lead back.
   const waits = new Set([newcomer, ...newcomer instanceof Conversion ? waitsOf(newcomer.request) : []]);
-  return searchFrom([...waits].filter((each) => !hasChoice(each)), actorOf(requestOf(newcomer)), most);
+  const frontier = [...waits].filter((each) => !hasChoice(each) && !isOver?.(each));
+  return searchFrom(frontier, actorOf(requestOf(newcomer)), { most, isOver });
 }
 
 /**
@@ -62,12 +70,16 @@ export function findCycleThrough(request: LockRequest): Cycle | undefined {
   if (owner === undefined || hasChoice(request)) return undefined;
   if (canBeWaitedFor(request)) return searchFrom([request], actorOf(request));
   if (!places.some(isInTheWay)) return undefined;
-  const cycle = searchFrom([request], actorOf(request), SEARCHED_AGAIN_MAX);
+  const cycle = searchFrom([request], actorOf(request), { most: SEARCHED_AGAIN_MAX });
   return cycle === "too long" ? undefined : cycle;
 }
 
 /** Searches for a way from some waits of the actor `goal` back to it, breadth first. */
-function searchFrom(frontier: Waiter[], goal: Actor, most = SEARCHED_MAX): Cycle | undefined {
+function searchFrom(
+  frontier: Waiter[],
+  goal: Actor,
+  { most = SEARCHED_MAX, isOver }: Search = {},
+): Cycle | undefined {
   const seen = new Set<Actor>();
   const steps = new Map<Waiter, { readonly from: Waiter; readonly blocker: Place }>();
   const walk = new BlockerWalk();
@@ -80,7 +92,7 @@ function searchFrom(frontier: Waiter[], goal: Actor, most = SEARCHED_MAX): Cycle
       if (seen.has(actor)) continue;
       seen.add(actor);
       for (const next of waitsOf(blocker.request)) {
-        if (hasChoice(next)) continue;
+        if (hasChoice(next) || isOver?.(next)) continue;
         steps.set(next, { from: waiter, blocker });
         if (frontier.push(next) > most) return "too long";
       }

@@ -1906,7 +1906,7 @@ export class EtcdStore implements Store {
           await this.#options.nextLook();
           isFound = true;
           const [waiter] = unsearched.get(id) ?? [];
-          const cycle = waiter && this.#mirror.search(waiter);
+          const cycle = waiter && this.#mirror.search(waiter, (other) => this.#isOver(other));
           if (cycle) this.#breakCircle(waiter, cycle);
         }
       }

@@ -535,30 +535,24 @@ export class Mirror {
     this.#keyOf.delete(conversion);
   }
 
+  /** Marks a new wait as a victim if it closes a short cycle: for others it then no longer waits. */
   #findCircle(waiter: Waiter, events: ClusterEvent[]): void {
-    const cycle = findCycle(waiter, SEARCHED_AT_ONCE_MAX);
-    const { id } = requestOf(waiter).session;
+    const cycle = findCycle(waiter, { most: SEARCHED_AT_ONCE_MAX });
+    const { session } = requestOf(waiter);
     if (cycle === "too long") {
-      addTo(this.unsearched, id, waiter);
-      events.push({ what: "unsearched", id });
+      addTo(this.unsearched, session.id, waiter);
+      events.push({ what: "unsearched", id: session.id });
     } else if (cycle) {
-      this.#markVictim(waiter);
+      this.victims.add(waiter);
+      session.waitedEnough(waiter);
       events.push({ what: "circle", waiter, cycle });
     }
   }
 
-  /** Returns the cycle of a wait that is {@link unsearched}, which then is a victim. */
-  search(waiter: Waiter): Cycle | undefined {
+  /** Returns the cycle of a wait that is {@link unsearched}. It marks no victim: all mirrors must agree. */
+  search(waiter: Waiter, isOver: (waiter: Waiter) => boolean): Cycle | undefined {
     removeFrom(this.unsearched, requestOf(waiter).session.id, waiter);
-    const cycle = findCycle(waiter);
-    if (cycle) this.#markVictim(waiter);
-    return cycle;
-  }
-
-  /** For others it no longer waits. */
-  #markVictim(waiter: Waiter): void {
-    this.victims.add(waiter);
-    requestOf(waiter).session.waitedEnough(waiter);
+    return findCycle(waiter, { isOver });
   }
 }
 

@@ -247,6 +247,22 @@ Deno.test("[P-42] [I-1] Client does not send a convert, renew or set again that 
   deepEqual([lock.mode, lock.remaining() > 1_000], ["EX", true]);
 });
 
+Deno.test("[I-1] Client keeps the mode of a convert whose answer was lost, also after a later one was refused", async () => {
+  const opened = await openGraceful();
+  const lock = await grantedLock(opened, "a", { mode: "PR" });
+  const [first, second] = [lock.convert("EX"), rejects(lock.convert("PW"), { code: "BAD_REQUEST" })];
+  const asked = opened.server.take("convert");
+  opened.server.refuse(opened.server.take("convert").id, "BAD_REQUEST");
+  await second;
+  opened.server.cut();
+  await resumeWith(opened, { locks: [{ ...heldBy(lock), mode: "EX" }] });
+  const { server } = opened.network;
+  deepEqual(server.received, [asked]);
+  server.say({ id: asked.id, ok: true, lock: lock.id, mode: "EX", token: 7 });
+  await first;
+  equal(lock.mode, "EX");
+});
+
 Deno.test("[P-45] Client keeps a grant from its caller while any releaseAll that ends it is unanswered", async () => {
   const opened = await openGraceful();
   const { client, server } = opened;

@@ -682,6 +682,19 @@ Deno.test("[P-33] [P-86] EtcdStore leaves the search for a long circle to the da
   deepEqual([said(stage), searches], [["refused a200 DEADLOCK"], 1]);
 });
 
+Deno.test("[I-9] EtcdStore refuses a wait that others take for a victim, behind one that a long search has refused", async () => {
+  await using stage = new FakeEtcdStage({ daemons: 2 });
+  const ask = await chainOfOwners(stage);
+  // The withdrawal of the first one is under way when the second one begins to wait.
+  let count = 0;
+  stage.etcd.turnsOf = () => ++count === 2 ? 200 : 0;
+  ask(200, 100, 1);
+  while (count < 2) await turnsPass(1);
+  ask(201, 1, 100);
+  await stage.settle();
+  deepEqual(said(stage), ["refused a200 DEADLOCK", "refused a201 DEADLOCK"]);
+});
+
 Deno.test("[P-86] EtcdStore looks through few long queues before the sockets have a turn, and misses none", async () => {
   await using stage = new FakeEtcdStage({
     daemons: 1,
