@@ -343,10 +343,10 @@ export class Requests {
       pending.place = waiting.has(id) ? this.#readCount : undefined;
       if (frame === undefined || waiting.has(id)) continue;
       if (subject === undefined || lastIds.get(subject) === id) this.#pass(id);
-      else {this.fail(
-          id,
-          errorFrom({ code: "CANCELLED", message: `Cannot ${op}: a later one took its place` }, call),
-        );}
+      else {
+        const message = `Cannot ${op}: a later one took its place`;
+        this.fail(id, errorFrom({ code: "CANCELLED", message }, call));
+      }
     }
   }
 

@@ -489,6 +489,16 @@ class ClientTest(unittest.TestCase):
             thread.join()
         self.assertEqual(done, [False])
 
+    def test_request_that_could_undo_a_later_one_is_not_sent_again(self) -> None:
+        with distrilock.connect(RELAY, grace=300) as client:
+            with client.lock("a", ttl=300) as lock:
+                command("freeze")
+                earlier, later = lock._ask_to_renew(100), lock._ask_to_renew(200)
+                lock._session.run(lambda: command("cut"))
+                self.assertGreater(later.result()["expiresIn"], 100_000)
+                with self.assertRaisesRegex(distrilock.LockError, "a later one took its place"):
+                    earlier.result()
+
     def test_wait_that_is_sent_again_counts_from_its_call(self) -> None:
         with distrilock.connect(RELAY, grace=300) as client, self.other.lock("a"):
             client.acquire("mine")

@@ -1203,9 +1203,8 @@ export class EtcdStore implements Store {
       ? { names: request.names, mode: "EX", paths: request.paths } as const
       : undefined;
     if (sending) this.#order.join(sending);
-    const whole = request.pending.then(() => this.#taskTurns.run(work, request.session.caller)).finally(() =>
-      sending && this.#order.leave(sending)
-    );
+    const inTurn = () => this.#taskTurns.run(work, request.session.caller);
+    const whole = request.pending.then(inTurn).finally(() => sending && this.#order.leave(sending));
     return request.pending = this.#follow(request.session, whole);
   }
 
