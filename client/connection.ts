@@ -342,7 +342,9 @@ export class Requests {
       const { op, frame, subject, call } = pending;
       pending.place = waiting.has(id) ? this.#readCount : undefined;
       if (frame === undefined || waiting.has(id)) continue;
-      if (subject === undefined || lastIds.get(subject) === id) this.#pass(id);
+      // Others may have set a value between two converts.
+      const later = subject === undefined ? [] : [subject, subject.replace("set", "convert")];
+      if (!later.some((each) => lastIds.get(each)! > id)) this.#pass(id);
       else {
         const message = `Cannot ${op}: a later one took its place`;
         this.fail(id, errorFrom({ code: "CANCELLED", message }, call));

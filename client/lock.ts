@@ -189,7 +189,8 @@ export interface Lock extends AsyncDisposable {
   /**
    * Changes the mode without releasing the lock. Until this is settled, do only what both modes allow. If the
    * conversion is refused, times out or is aborted, the old mode is still held. But if the server was silent
-   * for 2 s after that, it may still convert the lock: {@link mode} and {@link token} change when it answers.
+   * for 2 s after that, or there is no connection, it may still convert the lock: {@link mode} and
+   * {@link token} change when it answers. So after a conversion to a weaker mode, count on that one only.
    *
    * ```ts ignore
    * await lock.convert("EX", { wait: 5_000 });
@@ -200,7 +201,7 @@ export interface Lock extends AsyncDisposable {
    *   conversion wait for each other, or with `BAD_REQUEST` for a lock of several names.
    * @throws {LockLostError} when the lock was lost before.
    * @throws the reason of `signal`, once the server confirmed that the old mode is held as before, or was
-   *   silent for 2 s.
+   *   silent for 2 s; at once without a connection.
    */
   convert(mode: ModeName, options?: ConvertOptions): Promise<void>;
   /**
@@ -210,7 +211,8 @@ export interface Lock extends AsyncDisposable {
    * @throws {LockLostError} when the lock has ended: a lost lock is never acquired again.
    * @throws {LockError} with the code `STORE_UNAVAILABLE`: then the shorter of the two ttls counts. So it
    *   does after `CANCELLED`: the connection was lost, and a later call with a `ttl` took its place.
-   *   Overlapping calls of {@link convert} and {@link setValue} end in the same way.
+   *   Overlapping calls of {@link convert} and {@link setValue} end in the same way; such a value may or may
+   *   not be stored.
    */
   renew(ttl?: number): Promise<void>;
   /**
@@ -482,10 +484,10 @@ class SessionLock implements Lock {
     else renewer?.keep(this.id, lifeMs);
   }
 
-  /** Handles a resume that found the lock in another mode. */
+  /** Handles what a resume found: converts may have changed the token, and left the mode as it was. */
   resumed(now: Pick<Lock, "mode" | "token">): void {
     // A convert was done, and its answer is lost. What follows may be a refusal.
-    if (this.#session.requests.isConverting(this.id)) this.#converted(now);
+    if (now.mode === this.mode || this.#session.requests.isConverting(this.id)) this.#converted(now);
     // The daemon answered a convert when it could not reach its store.
     else this.convert(this.mode).catch(() => {});
   }
@@ -758,7 +760,7 @@ export class Locks {
         this.forget(id);
       }
       const now = heldById.get(id);
-      if (lock.held && now !== undefined && now.mode !== lock.mode) lock.resumed(now);
+      if (lock.held && now !== undefined) lock.resumed(now);
     }
     // Requests that were given up while there was no connection.
     for (const request of living) {

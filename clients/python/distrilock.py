@@ -1178,7 +1178,9 @@ class _Session:
         changes = [one for one in changes if one.fields.keys() & {"mode", "ttl", "value"}]
         last = {(one.op, one.fields["lock"]): one for one in changes}
         for one in changes:
-            if one.id not in waiting and last[one.op, one.fields["lock"]] is not one:
+            # Others may have set a value between two converts.
+            later = [last.get((op, one.fields["lock"]), one) for op in (one.op, one.op.replace("set", "convert"))]
+            if one.id not in waiting and any(other.id > one.id for other in later):
                 del self._requests[one.id]
                 one.settle({}, LockError(f"Cannot {one.op}: a later one took its place", "CANCELLED"))
         # A request that is sent again under its id is the same request [P-25, P-30, P-42]. But one that waits may
@@ -1193,9 +1195,9 @@ class _Session:
         converting = {one.fields["lock"] for one in self._requests.values() if one.op == "convert"}
         for held in answer.get("locks", []):
             lock = self._locks.get(held["lock"])
-            if lock is None or lock.mode == held["mode"]:
+            if lock is None:
                 continue
-            if held["lock"] in converting:
+            if held["lock"] in converting or lock.mode == held["mode"]:
                 # It was done, and its answer is lost. What follows may be a refusal.
                 lock.mode, lock.tokens[lock.name] = held["mode"], held["token"]
             else:

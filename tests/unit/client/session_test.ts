@@ -247,6 +247,22 @@ Deno.test("[P-42] [I-1] Client does not send a convert, renew or set again that 
   deepEqual([lock.mode, lock.remaining() > 1_000], ["EX", true]);
 });
 
+Deno.test("[P-38] [P-59] Client takes the token of converts that came back to the mode, and sets no value again", async () => {
+  const opened = await openGraceful();
+  const lock = await grantedLock(opened, "a");
+  const earlier = [lock.setValue("old"), lock.convert("NL")].map((each) =>
+    rejects(each, { code: "CANCELLED" })
+  );
+  const last = lock.convert("EX");
+  const asked = opened.server.received.at(-1)!;
+  opened.server.cut();
+  await resumeWith(opened, { locks: [{ ...heldBy(lock), token: 999 }] });
+  await Promise.all(earlier);
+  deepEqual([opened.network.server.received, lock.token], [[asked], 999]);
+  opened.network.server.say({ id: asked.id, ok: true, lock: lock.id, mode: "EX", token: 999 });
+  await last;
+});
+
 Deno.test("[I-1] Client keeps the mode of a convert whose answer was lost, also after a later one was refused", async () => {
   const opened = await openGraceful();
   const lock = await grantedLock(opened, "a", { mode: "PR" });
