@@ -1183,7 +1183,8 @@ class SeveralDaemonsTest(unittest.TestCase):
     def test_session_goes_on_at_another_daemon_of_a_cluster(self) -> None:
         hello = {"guarantee": "quorum", "grace": 60_000, "secret": "x"}
         # The hello is request 1, the acquire request 2.
-        with FakeServer(hello) as one, FakeServer({**hello, "locks": [{"lock": 2, "mode": "EX"}]}) as two:
+        held = {"lock": 2, "mode": "EX", "token": 1}
+        with FakeServer(hello) as one, FakeServer({**hello, "locks": [held]}) as two:
             with distrilock.connect([one.url, two.url]) as client, client.lock("a") as lock:
                 one.hang_up()
                 client.who("a")
@@ -1233,7 +1234,8 @@ class SeveralDaemonsTest(unittest.TestCase):
 
     def test_lock_is_converted_again_when_the_cluster_has_not_heard_of_it(self) -> None:
         hello = {"guarantee": "quorum", "grace": 60_000, "secret": "x"}
-        with FakeServer(hello) as one, FakeServer({**hello, "locks": [{"lock": 2, "mode": "EX"}]}) as two:
+        held = {"lock": 2, "mode": "EX", "token": 1}
+        with FakeServer(hello) as one, FakeServer({**hello, "locks": [held]}) as two:
             with distrilock.connect([one.url, two.url]) as client, client.lock("a") as lock:
                 lock.convert("PR")
                 one.hang_up()
