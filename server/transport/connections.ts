@@ -11,7 +11,7 @@
 import type { Fault } from "../../client/protocol/codes.ts";
 import { SILENT_BEATS_MAX } from "../../client/protocol/limits.ts";
 import type { TurnClock } from "../base/clock.ts";
-import { Deadlines, STEPS_MIN, type Timed, type Timers } from "../base/deadlines.ts";
+import { Deadlines, type Timed, type Timers } from "../base/deadlines.ts";
 import type { Log } from "../base/log.ts";
 import { Shares } from "../base/shares.ts";
 import { CLOSE, type Conversation } from "../dialect/conversation.ts";
@@ -415,10 +415,7 @@ export class Connections {
     const accounts = [...Map.groupBy(fullestLast, ([, { account }]) => account).values()].map((unread) => {
       return { unread, bytes: unread.reduce((sum, [, { bytes }]) => sum + bytes, 0) };
     });
-    const now = this.#options.clock.now();
-    for (let count = 0; this.#unreadBytes > UNSENT_SHARE * this.limits.unsentBytesMax; count++) {
-      // Thousands of locks may end with each: a later turn goes on, if there still is too much.
-      if (count >= STEPS_MIN && this.#options.timers.isLate(now)) return;
+    while (this.#unreadBytes > UNSENT_SHARE * this.limits.unsentBytesMax) {
       const fullest = accounts.reduce((one, other) => other.bytes > one.bytes ? other : one);
       const [connection, { bytes, account }] = fullest.unread.pop()!;
       fullest.bytes -= bytes;
