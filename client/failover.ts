@@ -33,7 +33,7 @@ import type { OpenTransport } from "./transport/transport.ts";
 import { StatusBoard, type WatchListener } from "./watch.ts";
 
 /** Shortest time for another round, in milliseconds. */
-const ROUND_MS_MIN = 100;
+export const ROUND_MS_MIN = 100;
 /** From this delay of a timer on, the program counts as having been busy, in milliseconds. */
 const LATE_MS = 100;
 /** Longest delay after the first round, and longest delay at all, in milliseconds. */

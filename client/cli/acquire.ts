@@ -15,7 +15,7 @@ import type { Client } from "../client.ts";
 import { RUNTIME_CLOCK } from "../clock.ts";
 import { Connection, type ConnectionListener, Requests } from "../connection.ts";
 import { ConnectionError, LockError, LockLostError } from "../errors.ts";
-import { backoffMs, LASTING_CODES, pause, refusal } from "../failover.ts";
+import { backoffMs, LASTING_CODES, pause, refusal, ROUND_MS_MIN } from "../failover.ts";
 import type { Lock } from "../lock.ts";
 import { LIFE_MS_MAX } from "../protocol/limits.ts";
 import type { HelloAnswer, Resume, ServerMessage } from "../protocol/messages.ts";
@@ -296,9 +296,6 @@ const ENDED = "the lock had ended before: its time was over, it was released, or
 
 /** How often a command resumes a session again that other commands took over. */
 const TAKEOVERS_MAX = 10;
-
-/** No further round of attempts begins with less time than this, in milliseconds. */
-const ROUND_MS_MIN = 100;
 
 /**
  * Resumes a session at the daemon that has it.
