@@ -478,7 +478,8 @@ export class LockTable {
     if (!resource) return;
     const held = [...resource.held];
     this.#lose(held, now, reason);
-    for (const place of held) {
+    // In the order of arrival, as the queue would have them, and not in that of their admission.
+    for (const place of held.sort((a, b) => a.request.arrival - b.request.arrival)) {
       const isGiven = place.request.state === "admitting" && !place.asked;
       if (isGiven) this.#setBack(place, "outside", now);
     }

@@ -262,3 +262,22 @@ Deno.test("LockTable asks once more for a waiter, not once for each lock that wa
   });
   equal(pair.bench.claims.pending.length, pair.model.orphans.length);
 });
+
+Deno.test("LockTable sets requests back in the order of their arrival when a name is lost under them", () => {
+  const { pair } = new Run();
+  const wish = { session: "a", owner: undefined, ttl: undefined, maxHold: undefined, yields: false };
+  const names = ["x", "y", "z"];
+  pair.acquire({ ...wish, id: 1, names: ["x"], mode: "PR", wait: 0 });
+  pair.world.delayed.add("x");
+  pair.acquire({ ...wish, id: 2, names, mode: "CW", wait: 200 });
+  pair.acquire({ ...wish, id: 3, names: ["z"], mode: "NL", wait: 0, owner: "o" });
+  pair.acquire({ ...wish, id: 4, names, mode: "CR", wait: 0 });
+  pair.release("a", 1, 5);
+  pair.acquire({ ...wish, id: 6, names: ["x"], mode: "PR", wait: Infinity, owner: "o" });
+  pair.convert("a", { id: 7, lock: 3, mode: "EX", wait: Infinity });
+  pair.step("lose y", (bench, model) => {
+    bench.table.lose("y", "store", bench.now);
+    model.lose("y");
+  });
+  equal(pair.said.DEADLOCK, 1);
+});
