@@ -116,10 +116,11 @@ export async function renew(words: Words): Promise<number> {
     tell("Cannot renew the lock: there is no key in the file, so it was not acquired, or was released");
     return EXIT_CODES.lost;
   }
-  return await withSession(key, readServers(words), async ({ requests, hello: { locks = [] } }) => {
+  const found = await withSession(key, readServers(words), async ({ requests, hello: { locks = [] } }) => {
     for (const { lock } of locks) await requests.ask("renew", { lock });
     return locks.length > 0;
   });
+  return found === "held" ? EXIT_CODES.ok : EXIT_CODES.lost;
 }
 
 /** Releases the lock, and removes the file with its key. */
@@ -142,35 +143,36 @@ export async function release(words: Words): Promise<number> {
     });
     return wasHeld;
   };
-  const code = await withSession(key, readServers(words), giveBack, { mayBeGone: () => wasHeld });
+  const found = await withSession(key, readServers(words), giveBack, { mayBeGone: () => wasHeld });
   const keyFile = words.text("key-file");
-  if (keyFile !== undefined) removeKeyFile(keyFile);
-  return code;
+  // An unknown key may be that of a lock at other daemons, or of another subject ([P-83]).
+  if (keyFile !== undefined && found !== "unknown") removeKeyFile(keyFile);
+  return found === "held" ? EXIT_CODES.ok : EXIT_CODES.lost;
 }
 
 /**
  * Resumes the session of a key for `work`, which may be repeated and resolves to whether the lock was held.
- * Resolves to the exit code: that of a loss when the lock has ended. `mayBeGone` returns whether the end of
- * the session is a success by now.
+ * Resolves to what became of the lock, and says why if it was not held. `mayBeGone` returns whether the end
+ * of the session is a success by now.
  */
 async function withSession(
   key: Resume,
   servers: Servers,
   work: (session: ResumedSession) => Promise<boolean>,
   { mayBeGone = (): boolean => false } = {},
-): Promise<number> {
+): Promise<"held" | "ended" | "unknown"> {
   let session: ResumedSession;
   for (let round = 0;; round++) {
     try {
       session = await resume(key, servers);
     } catch (error) {
       if (!(error instanceof LockError) || error.code !== "SESSION_GONE") throw error;
-      if (mayBeGone()) return EXIT_CODES.ok;
-      tell(ENDED);
-      return EXIT_CODES.lost;
+      if (mayBeGone()) return "held";
+      tell(UNKNOWN);
+      return "unknown";
     }
     try {
-      if (await work(session)) return EXIT_CODES.ok;
+      if (await work(session)) return "held";
       break;
     } catch (error) {
       // Another command with the same key took the session over.
@@ -180,9 +182,10 @@ async function withSession(
     }
     await pause(RUNTIME_CLOCK, backoffMs(round, Math.random()), undefined);
   }
+  const isKnown = session.hello.session === key.session;
   const [loss] = session.hello.lost ?? [];
-  tell(loss === undefined ? ENDED : new LockLostError(loss, loss.reason, loss).message);
-  return EXIT_CODES.lost;
+  tell(loss !== undefined ? new LockLostError(loss, loss.reason, loss).message : isKnown ? ENDED : UNKNOWN);
+  return isKnown ? "ended" : "unknown";
 }
 
 /**
@@ -293,6 +296,7 @@ function keyFileError(verb: string, path: string, error: unknown): UsageError {
 }
 
 const ENDED = "the lock had ended before: its time was over, it was released, or its session was kicked";
+const UNKNOWN = `${ENDED}; or it was acquired at other daemons, or with the access key of another subject`;
 
 /** How often a command resumes a session again that other commands took over. */
 const TAKEOVERS_MAX = 10;

@@ -47,7 +47,10 @@ export class Child {
 
   /** Starts a command with the parent's input, output and environment. */
   constructor(command: CommandLine, { environment, mark, ignored }: ChildOptions) {
-    const [program, ...args] = ignored.length === 0 ? command : ignoring(ignored, command);
+    // Without PATH, Deno searches nowhere. A shell has a default, as execvp(3) does.
+    const PATH = searchPath();
+    const needsShell = ignored.length > 0 || PATH === undefined;
+    const [program, ...args] = needsShell ? ignoring(ignored, command) : command;
     this.#mark = mark;
     this.ended = new Promise((resolve) => {
       const end = (exitCode: number) => {
@@ -62,7 +65,7 @@ export class Child {
       try {
         this.#process = spawn(program, args, {
           stdio: "inherit",
-          env: { ...process.env, ...environment },
+          env: { ...process.env, PATH, ...environment },
           detached: this.#hasOwnSession,
         });
       } catch (error) {
@@ -142,6 +145,12 @@ function directoryFault(): string | undefined {
   }
 }
 
+/** Returns `PATH`; undefined when this process got none, and Deno has made one for its own `node`. */
+export function searchPath(): string | undefined {
+  const { PATH } = process.env;
+  return /^[^:]*\/node_compat_bin$/.test(PATH ?? "") ? undefined : PATH;
+}
+
 function startFault(program: string, { code, message }: NodeJS.ErrnoException): string {
   if (code !== "ENOENT") return code ?? message;
   if (/\s/.test(program)) return "it is not found; for several words or commands use sh -c '…'";
@@ -179,8 +188,8 @@ function send(pid: number | undefined, signal: NodeJS.Signals | 0): boolean {
  * command.
  */
 function ignoring(signals: readonly NodeJS.Signals[], command: CommandLine): CommandLine {
-  const names = signals.map((signal) => signal.slice("SIG".length)).join(" ");
-  return ["/bin/sh", "-c", `trap '' ${names}; exec "$@"`, "sh", ...lostVariables(command[0]), ...command];
+  const traps = signals.map((signal) => `trap '' ${signal.slice("SIG".length)}; `).join("");
+  return ["/bin/sh", "-c", `${traps}exec "$@"`, "sh", ...lostVariables(command[0]), ...command];
 }
 
 /**
@@ -444,7 +453,7 @@ export class SignalProbe {
     const marks = Object.entries(process.env).filter(([name]) => name.startsWith("DISTRILOCK_IN_"));
     const probe = spawn("/bin/sh", ["-c", "ulimit -c 0; exec cat"], {
       cwd: "/",
-      env: { PATH: process.env.PATH ?? "/usr/bin:/bin", ...Object.fromEntries(marks) },
+      env: { PATH: searchPath() ?? "/usr/bin:/bin", ...Object.fromEntries(marks) },
       stdio: ["pipe", "pipe", "ignore"],
       detached: this.#hasOwnSession,
     });

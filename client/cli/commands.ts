@@ -250,7 +250,7 @@ A signal that ends CMD ends lead, with CMD's exit code. So does a CMD that canno
     about:
       `For the steps of a CI job, and for service managers; where one command can do all the work, use lock. Waits for the lock and ends with 0 while it is held: until release, or until --ttl is over, if renew does not come before.
 
-Whoever has the key can renew and release the lock. It is written to --key-file, or else printed, as lines for a shell: DISTRILOCK_KEY, DISTRILOCK_NAME, and DISTRILOCK_TOKEN with the fencing token.`,
+Whoever has the key can renew and release the lock, at the same daemons and with an access key of the same subject. It is written to --key-file, or else printed, as lines for a shell: DISTRILOCK_KEY, DISTRILOCK_NAME, and DISTRILOCK_TOKEN with the fencing token.`,
     options: [
       { name: "ttl", value: "TIME", help: "end the lock this long after acquire or the last renew" },
       {
@@ -288,7 +288,7 @@ Whoever has the key can renew and release the lock. It is written to --key-file,
     operands: "",
     summary: "release what acquire locked",
     about:
-      "Releases the lock and removes the --key-file. Exit code 76 when the lock had ended before: the work was not guarded to the end. Without a key in the --key-file, acquire did not get the lock, and there is nothing to do.",
+      "Releases the lock and removes the --key-file. Exit code 76 when the lock had ended before: the work was not guarded to the end. A key that the daemons do not know stays in its file: its lock may be elsewhere. Without a key in the --key-file, acquire did not get the lock, and there is nothing to do.",
     options: [KEY_FILE_OPTION, ...SERVER_OPTIONS],
     examples: [["distrilock release --key-file deploy.key", "the last step, also after a failure"]],
     run: release,

@@ -22,9 +22,9 @@ import { readFileSync } from "node:fs";
 import type { Clock } from "../clock.ts";
 import { withoutMargin } from "../lease.ts";
 import type { Lock } from "../lock.ts";
-import type { Child } from "./child.ts";
+import { type Child, searchPath } from "./child.ts";
 import type { LockTimes } from "./lock_options.ts";
-import { process, tell } from "./output.ts";
+import { tell } from "./output.ts";
 
 /** Shortest and longest time until the next check of the lock, in milliseconds. */
 const CHECK_MS_MIN = 20;
@@ -310,7 +310,7 @@ export class Watchdog {
       // A separate directory and environment: the watchdog keeps no file system busy, and does not have the
       // mark.
       cwd: "/",
-      env: { PATH: process.env.PATH ?? "/usr/bin:/bin", GUARD: SCRIPT },
+      env: { PATH: searchPath() ?? "/usr/bin:/bin", GUARD: SCRIPT },
       stdio: ["pipe", "pipe", "inherit"],
       // In a separate session the watchdog does not receive the signals of this process.
       detached: true,

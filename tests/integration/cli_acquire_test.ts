@@ -76,6 +76,28 @@ for (const store of ["directory", "etcd"]) {
   });
 
   Deno.test({
+    name: `release keeps a key that its daemon does not know, and says where the lock may be, ${store}`,
+    ignore: store === "etcd" && NO_ETCD !== undefined,
+    async fn() {
+      await using cluster = store === "etcd" ? await EtcdCluster.start({ members: 1 }) : undefined;
+      await scene(async (home, keyFile) => {
+        await run(home.url, `acquire deploy --ttl 1m --key-file ${keyFile}`, 0);
+        await scene(async ({ url }) => {
+          for (const verb of ["renew", "release"]) {
+            match(
+              (await run(url, `${verb} --key-file ${keyFile}`, 76)).errors,
+              /or it was acquired at other/,
+            );
+          }
+        }, cluster ? ["--etcd", cluster.urls] : []);
+        await run(home.url, `release --key-file ${keyFile}`, 0);
+        equal(existsSync(keyFile), false);
+        await run(home.url, "lock deploy -n -- true", 0);
+      });
+    },
+  });
+
+  Deno.test({
     name: `acquire: the lock ends by its ttl when no later command comes, ${store}`,
     ignore: store === "etcd" && NO_ETCD !== undefined,
     async fn() {

@@ -49,6 +49,12 @@ async function codeOf(command: Command): Promise<number> {
   return (await within("the end of the command", command.status)).code;
 }
 
+scene("lock finds its command without PATH, and sets none", async ({ a }) => {
+  const before = ["env", "--default-signal", "-u", "PATH"];
+  const { code, output, errors } = await runCommand(a.url, ["lock", "free", "--", "env"], { before });
+  deepEqual([code, /^DISTRILOCK_NAME=free$/m.test(output), /^PATH=/m.test(output)], [0, true, false], errors);
+});
+
 scene("lock ends as its command does, and with its own codes otherwise", async ({ a, b, client }) => {
   await using _held = await client.acquire("held");
   const cases: readonly (readonly [words: string, code: number])[] = [
