@@ -278,9 +278,9 @@ export interface LockSession {
 /** Node's symbol for the text that a console shows; Deno and Bun support it, too. */
 const INSPECT = Symbol.for("nodejs.util.inspect.custom");
 
-/** How long {@link Lock.markDone} tries while the store does not answer, and how often, in milliseconds. */
-const RECORD_MS = 30_000;
-const RECORD_PAUSE_MS = 500;
+/** How long {@link SessionLock.insist} tries, and how often, in milliseconds. */
+const INSIST_MS = 30_000;
+const INSIST_PAUSE_MS = 500;
 
 /** A {@link Lock}, with the methods that only its session may call. */
 class SessionLock implements Lock {
@@ -428,17 +428,25 @@ class SessionLock implements Lock {
   }
 
   async markDone(): Promise<void> {
-    const { clock } = this.#session;
-    const untilMs = clock.now() + RECORD_MS;
-    for (;;) {
+    this.assertHeld();
+    await this.insist(() => this.#ask("set", { done: true })).catch((error) => {
       this.assertHeld();
+      throw error;
+    });
+  }
+
+  /** Asks again while the store does not answer, and the lock is held. Rejects with the last refusal. */
+  async insist(ask: () => Promise<void>): Promise<void> {
+    const { clock } = this.#session;
+    for (const untilMs = clock.now() + INSIST_MS;;) {
       try {
-        return await this.#ask("set", { done: true });
+        return await ask();
       } catch (error) {
         const isPassing = error instanceof LockError && error.code === "STORE_UNAVAILABLE";
         if (!isPassing || clock.now() >= untilMs) throw error;
+        await keepingAlive(clock, new Promise<void>((resolve) => clock.after(INSIST_PAUSE_MS, resolve)));
+        if (!this.held) throw error;
       }
-      await keepingAlive(clock, new Promise<void>((resolve) => clock.after(RECORD_PAUSE_MS, resolve)));
     }
   }
 
@@ -799,7 +807,7 @@ export class Locks {
   async #confirmed(lock: SessionLock): Promise<SessionLock> {
     try {
       if (this.session.needsProof()) await this.session.prove();
-      await lock.renew();
+      await lock.insist(() => lock.renew());
       lock.assertHeld();
       return lock;
     } catch (error) {

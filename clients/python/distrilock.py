@@ -58,7 +58,7 @@ RESUME_SECONDS_MAX = 1.0  # longest pause between two attempts to connect
 SLICE_SECONDS = 2.0  # how often the thread reads the clock: its timers stand still while the machine sleeps
 BESIDE_SECONDS = 1.0  # after that long a silence of a server the next one is tried, too
 STOP_SECONDS = 1.0  # how long a holder that has lost its lock here has to stop before others get it
-RECORD_SECONDS = 30.0  # how long `set_done` tries while the server's store does not answer
+INSIST_SECONDS = 30.0  # how long `Lock._insist` tries while the server's store does not answer
 TTL_MS_MIN = 100  # a shorter one is refused
 SILENT_BEATS_MAX = 3  # a server is given up after a silence of that many heartbeats [P-17]
 
@@ -320,7 +320,7 @@ class Client:
                 fields["overdue"] = round((_now() - due) * 1000)
             try:
                 session.ask("acquire", fields, left, lambda *grant: taken.append(granted(*grant)))
-                taken[-1]._confirm()
+                taken[-1]._confirm(until)
                 return taken[-1]
             except LockBusy as error:
                 if wait:
@@ -530,16 +530,25 @@ class Lock:
         Notes that the work of the lock, acquired with `every`, is done now. Tries again for half a minute
         while the store of the server does not answer: the work would be done again.
         """
-        until = _now() + RECORD_SECONDS
-        while True:
+        self.check()
+        try:
+            self._insist(lambda: self._ask("set", {"lock": self._id, "done": True}))
+        except LockError:
             self.check()
+            raise
+
+    def _insist(self, ask: Callable[[], None], until: float = math.inf) -> None:
+        """Asks again while the store does not answer, and the lock is held. Raises the last refusal."""
+        until = min(until, _now() + INSIST_SECONDS)
+        while True:
             try:
-                self._ask("set", {"lock": self._id, "done": True})
-                return
+                return ask()
             except LockError as error:
                 if error.code != "STORE_UNAVAILABLE" or _now() >= until:
                     raise
-            time.sleep(0.5)
+                time.sleep(0.5)
+                if not self.held:
+                    raise
 
     def _ask(self, *request: Any) -> None:
         self._heed(lambda: self._session.ask(*request))
@@ -552,12 +561,12 @@ class Lock:
             self.check()
             raise
 
-    def _confirm(self) -> None:
+    def _confirm(self, until: float) -> None:
         """Makes sure that a lock that was just granted is held."""
         if self._proof is not None:
             self._proof.result()
         if self._is_late:
-            self.renew()
+            self._insist(self.renew, until)
         self.check()
 
     def _end(self) -> float:
@@ -589,18 +598,19 @@ class Lock:
 
     def _ask_to_renew(self, ttl: Optional[float] = None) -> _Request:
         def done(answer: Message, sent: float) -> None:
-            if ttl is not None:
-                self._ttl = ttl
             # An answer from before the last change of `ttl` says nothing any more.
-            if request.id >= self._last_change and "expiresIn" in answer:
-                life = min(self._ttl, self._max_hold)
-                left = _end_of(0, life, min(life, answer["expiresIn"] / 1000))
-                # That counts from some moment since `sent`. Within those bounds the known end stays.
-                known = -math.inf if self._is_late else self._until
-                self._until = max(sent + left, min(known, _now() + left))
-                self._is_late = False
-                self._renew_at = sent + self._ttl / 3
-                self._session.due = 0
+            if request.id < self._last_change:
+                return
+            self._ttl = ttl or self._ttl
+            life = min(self._ttl, self._max_hold)
+            # The server may know of no end: it has refused the first `ttl`, which may still come into effect.
+            left = _end_of(0, life, min(life, answer.get("expiresIn", math.inf) / 1000))
+            # That counts from some moment since `sent`. Within those bounds the known end stays.
+            known = -math.inf if self._is_late else self._until
+            self._until = max(sent + left, min(known, _now() + left))
+            self._is_late = False
+            self._renew_at = sent + self._ttl / 3
+            self._session.due = 0
 
         def send() -> None:
             self._session.put(request)

@@ -783,7 +783,7 @@ class FakeServer:
         self.hello = hello
         self.heard: "queue.SimpleQueue[str]" = queue.SimpleQueue()
         self.is_silent = False
-        self.ping: Dict[str, Any] = {}  # what it answers
+        self.answers: Dict[str, Dict[str, Any]] = {}  # by operation, in place of the usual ones
         # Called before an operation is answered. May return the code of a refusal.
         self.before: Dict[str, Callable[[], Optional[str]]] = {}
         self.listener = socket.create_server(("127.0.0.1", 0))
@@ -803,10 +803,10 @@ class FakeServer:
                 self.heard.put(request["op"])
                 answers = {
                     "hello": hello,
-                    "ping": self.ping,
                     "acquire": {**grant, "lock": request["id"]},
                     "convert": {"mode": request.get("mode"), "token": 8},
                     "renew": {"expiresIn": request.get("ttl", 2_000)},
+                    **self.answers,
                 }
                 answer = {"id": request["id"], "ok": True, **answers.get(request["op"], {})}
                 code = self.before.get(request["op"], lambda: None)()
@@ -915,6 +915,42 @@ class ClockTest(unittest.TestCase):
             self.assertEqual(heard, ["hello", "acquire", "renew", "renew", "renew", "renew"])
             self.assertTrue(lock.release())
 
+    def test_lock_without_an_end_is_kept_after_its_first_ttl_was_refused(self) -> None:
+        now, delays = distrilock._now(), [0]
+        with mock.patch.object(distrilock, "_now", lambda: now + sum(delays)):
+            with FakeServer({}) as server, distrilock.connect(server.url) as client:
+                lock = client.acquire("a")
+                refusals = iter(["STORE_UNAVAILABLE"])
+                server.before["renew"], server.answers["renew"] = lambda: next(refusals, None), {}
+                self.assertRaises(distrilock.LockError, lock.renew, 15)
+                for _ in range(3):
+                    delays.append(10)
+                    lock.renew()
+
+    def test_shorter_ttl_counts_when_it_is_refused_behind_a_longer_one(self) -> None:
+        now, delays = distrilock._now(), [0]
+        with mock.patch.object(distrilock, "_now", lambda: now + sum(delays)):
+            with FakeServer({}) as server, distrilock.connect(server.url) as client:
+                lock = client.acquire("a", ttl=60)
+                sent, refusals = threading.Event(), iter([None, "STORE_UNAVAILABLE"])
+                server.before["renew"] = lambda: next(refusals, None) if sent.wait(PATIENCE) else "INTERNAL"
+                lock._ask_to_renew(120)
+                shorter = lock._ask_to_renew(15)
+                sent.set()
+                self.assertRaises(distrilock.LockError, shorter.result)
+                server.answers["renew"] = {"expiresIn": 120_000}
+                lock.renew()
+                delays.append(15)
+                self.assertFalse(lock.held)
+
+    def test_late_grant_is_renewed_again_when_the_store_does_not_answer_at_first(self) -> None:
+        with FakeServer({}) as server, distrilock.connect(server.url) as client:
+            refusals = iter(["STORE_UNAVAILABLE"])
+            server.before = {"acquire": lambda: time.sleep(0.4), "renew": lambda: next(refusals, None)}
+            self.assertTrue(client.acquire("a", max_hold=30).release())
+            heard = [server.heard.get(timeout=PATIENCE) for _ in range(5)]
+            self.assertEqual(heard, ["hello", "acquire", "renew", "renew", "release"])
+
     def test_slow_renewal_is_not_taken_from_max_hold(self) -> None:
         now, delays = distrilock._now(), [0]
         with mock.patch.object(distrilock, "_now", lambda: now + sum(delays)):
@@ -965,7 +1001,7 @@ class ClockTest(unittest.TestCase):
 
     def test_server_that_vouches_for_less_is_asked_again_sooner(self) -> None:
         with FakeServer({"validFor": 3_600_000}) as server, distrilock.connect(server.url) as client:
-            server.ping = {"validFor": 300}
+            server.answers["ping"] = {"validFor": 300}
             [session] = client._sessions
             session.ping()
             self.assertEqual([server.heard.get(timeout=PATIENCE) for _ in range(3)], ["hello", "ping", "ping"])
@@ -1011,7 +1047,7 @@ class ClockTest(unittest.TestCase):
         really, asleep = distrilock._now, [0.0]
         for ping in ({"validFor": 60_000}, {}):
             with FakeServer({"validFor": 60_000}) as server:
-                server.ping = ping
+                server.answers["ping"] = ping
                 server.before["acquire"] = lambda: asleep.__setitem__(0, asleep[0] + 70)
                 with mock.patch("distrilock._now", lambda: really() + asleep[0]):
                     with distrilock.connect(server.url) as client:

@@ -300,6 +300,25 @@ Deno.test("Client.acquire is rejected when the grant ran out on its way", async 
   equal(clock.alarms, 0);
 });
 
+Deno.test("Client.acquire renews a late grant again while the store is slow, as long as that lives", async () => {
+  for (const isBack of [true, false]) {
+    const { client, server, clock } = await openClient();
+    const acquiring = client.acquire("a", { ttl: 3_000, renew: false });
+    const request = server.take("acquire");
+    await clock.advance(60_000);
+    server.grant(request);
+    for (let refusals = 0; refusals < (isBack ? 2 : 6); refusals++) {
+      await settle();
+      server.refuse(server.take("renew").id, "STORE_UNAVAILABLE");
+      await settle();
+      await clock.advance(500);
+    }
+    server.say({ id: server.take(isBack ? "renew" : "release").id, ok: true, lock: request.id });
+    if (isBack) ok((await acquiring).held);
+    else await rejects(acquiring, { code: "STORE_UNAVAILABLE" });
+  }
+});
+
 Deno.test("Client.acquire gives back a late grant when it is aborted before that was renewed", async () => {
   const { client, server, clock } = await openClient();
   const controller = new AbortController();
