@@ -9,7 +9,7 @@ import { backoffMs, type Failover, pause, type SessionWait } from "./failover.ts
 import { lead, type Leader, leader, type LeadOptions, type TermBody } from "./leadership.ts";
 import { type AcquireOptions, ANSWER_MS, type Lock } from "./lock.ts";
 import { parseDuration } from "./protocol/duration.ts";
-import { LIFE_MS_MAX } from "./protocol/limits.ts";
+import { BREAK_LOCKS_MAX, LIFE_MS_MAX } from "./protocol/limits.ts";
 import type {
   AnswerByOperation,
   DaemonStatus,
@@ -432,7 +432,18 @@ export class Client extends Requester implements AsyncDisposable {
    *   sent before, the locks may be broken.
    */
   async break(name: string, { token, reason }: BreakOptions): Promise<readonly Party[]> {
-    return (await ask(this.#failover, "break", { name, token, reason })).broken;
+    const parties: Party[] = [];
+    for (;;) {
+      try {
+        const { broken } = await ask(this.#failover, "break", { name, token, reason });
+        parties.push(...broken);
+        if (broken.length < BREAK_LOCKS_MAX) return parties;
+      } catch (error) {
+        const isNoneLeft = error instanceof LockError && ["NOT_HELD", "STALE_TOKEN"].includes(error.code);
+        if (isNoneLeft && parties.length > 0) return parties;
+        throw error;
+      }
+    }
   }
 
   /**

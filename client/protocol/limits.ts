@@ -47,6 +47,9 @@ export const LIST_PARTIES_MAX = 4;
 /** The answer to a list or an explain ends at this many holders and waiters, even if more names fit. */
 export const LIST_PAGE_PARTIES_MAX = 1_000;
 
+/** How many locks one break ends: any number of readers may share a token. */
+export const BREAK_LOCKS_MAX = 1_000;
+
 /** Longest value block, in bytes of UTF-8. */
 export const VALUE_BYTES_MAX = 1_024;
 

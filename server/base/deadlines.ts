@@ -12,10 +12,12 @@ import { assert } from "./assert.ts";
  * all of them.
  */
 const EXPIRED_MAX = 64;
-/** How many steps of such work a turn does however late it is: the machine may have held it up. */
+/** How many steps of such work a turn does though it is late: the machine may have held it up. */
 export const STEPS_MIN = 4;
 /** How long work that can be interrupted may take in one turn, in milliseconds. */
 const WORK_MS = 3;
+/** When a turn is too long for any further step, in milliseconds: one may end thousands of locks. */
+const LONG_TURN_MS = 30;
 
 /** An entry with a deadline. It stores its own index in the heap (-1 = in none). */
 export interface Timed {
@@ -160,6 +162,11 @@ export class Timers extends Heap<Task> {
   isLate(now: number): boolean {
     return this.#runningMs() >= Math.max(now + WORK_MS, this.#taskEndsMs);
   }
+
+  /** Whether it should do so even if it has taken only one step. */
+  isVeryLate(now: number): boolean {
+    return this.isLate(now + LONG_TURN_MS);
+  }
 }
 
 /**
@@ -196,6 +203,7 @@ export class Deadlines<T extends Timed> extends Heap<T> implements Task {
       const entry = this.takeDue(now);
       if (!entry) break;
       this.#expire(entry, now);
+      if (this.#timers.isVeryLate(now)) break;
     }
     this.#timers.set(this, this.nextMs());
   }

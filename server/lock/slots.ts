@@ -6,8 +6,9 @@
  * @module
  */
 import type { Fault } from "../../client/protocol/codes.ts";
-import { SLOTS_MAX } from "../../client/protocol/limits.ts";
+import { BREAK_LOCKS_MAX, SLOTS_MAX } from "../../client/protocol/limits.ts";
 import type { Acquire } from "./commands.ts";
+import type { LockRequest, Place } from "./request.ts";
 import type { Resource } from "./resource.ts";
 
 const SLOT = /\*(\d+)$/;
@@ -72,4 +73,27 @@ export function refuseSlots(
     return { code: "BAD_REQUEST", message };
   }
   return undefined;
+}
+
+/**
+ * Returns the locks that a break ends, one place of each, and a holder with another token. Locks in NL are
+ * skipped: they exclude no other lock, and only share the token of those beside them.
+ */
+export function toBreak(
+  resources: ReadonlyMap<string, Resource>,
+  name: string,
+  token: number,
+): { readonly meant: readonly Place[]; readonly other: Place | undefined } {
+  // A lock of several slots may have the same token in each.
+  const meant = new Map<LockRequest, Place>();
+  let other: Place | undefined;
+  for (const { held } of resourcesOf(resources, name)) {
+    for (const place of held) {
+      if (meant.size === BREAK_LOCKS_MAX) break;
+      if (place.request.state !== "held" || place.orphan || place.mode === "NL") continue;
+      if (place.token === token) meant.set(place.request, place);
+      else other ??= place;
+    }
+  }
+  return { meant: [...meant.values()], other };
 }

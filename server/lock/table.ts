@@ -10,6 +10,7 @@
  * @module
  */
 import type { Fault } from "../../client/protocol/codes.ts";
+import { BREAK_LOCKS_MAX } from "../../client/protocol/limits.ts";
 import type { CancelledState, ClientProfile, LossReason, Party } from "../../client/protocol/messages.ts";
 import type { Mode } from "../../client/protocol/modes.ts";
 import { clientText } from "../../client/protocol/text.ts";
@@ -50,7 +51,7 @@ import { covers, MODE_BIT, union } from "./mode.ts";
 import { modeAt, sortNames } from "./paths.ts";
 import { Conversion, LockRequest, Place, SessionLocks, type Waiter, WARNING_SHARE } from "./request.ts";
 import { Resource } from "./resource.ts";
-import { refuseSlots, resourcesOf, withoutSlot } from "./slots.ts";
+import { refuseSlots, toBreak, withoutSlot } from "./slots.ts";
 import { findCycle, findCycleThrough } from "./wait_graph.ts";
 
 /** Options of a lock table. */
@@ -438,27 +439,20 @@ export class LockTable {
     return was;
   }
 
-  /**
-   * Breaks the locks of a name that have this token, of any session; refuses when there is none. Locks in NL
-   * are skipped: they exclude no other lock, and only share the token of those beside them.
-   */
+  /** Breaks the locks of a name that have this token, of any session; refuses when there is none. */
   break({ session, request, name, token, reason }: Break, now: number): void {
-    const held = resourcesOf(this.resources, name).flatMap((each) => [...each.held]).filter((place) =>
-      place.request.state === "held" && !place.orphan && place.mode !== "NL"
-    );
-    // A lock of several slots may have the same token in each.
-    const found = held.filter((place) => place.token === token);
-    const meant = [...new Map(found.map((place) => [place.request, place])).values()];
+    const { meant, other } = toBreak(this.resources, name, token);
     const left = this.#claims.break?.(name, token, reason, now) ?? [];
     if ("code" in left) return this.#answers.refused(session, request, left);
     if (meant.length + left.length === 0) {
-      const [code, state] = held.length === 0
+      const [code, state] = !other
         ? ["NOT_HELD", outsideText(this.#claims.outsideHolder(name))] as const
-        : ["STALE_TOKEN", `it is held with token ${held[0]?.token}`] as const;
+        : ["STALE_TOKEN", `it is held with token ${other.token}`] as const;
       const message = `Cannot break ${name} with token ${token}: ${state}`;
       return this.#answers.refused(session, request, { code, message });
     }
-    const parties = [...meant.map((place) => partyOf(place, this.#epochMs())), ...left];
+    const parties = meant.map((place) => partyOf(place, this.#epochMs()));
+    parties.push(...left.slice(0, BREAK_LOCKS_MAX));
     this.#emit({ type: "broken", session, request, parties });
     this.#lose(meant, now, "broken", reason);
     for (const party of left) this.#answers.onHappening?.({ what: "broken", name, party, reason });

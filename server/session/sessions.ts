@@ -402,6 +402,8 @@ export class Sessions {
    * come back with another access key of their subject are only disconnected.
    */
   endWithdrawn(): void {
+    const { timers } = this.#options;
+    const now = this.clock.now();
     this.#awaitWithdrawal();
     for (const session of [...this.#sessions.values()]) {
       const { listener, id, client, graceMs, transport, access } = session;
@@ -417,6 +419,8 @@ export class Sessions {
       }
       this.audit("session.withdrawn", { session: id, subject, client, reason: ended });
       void this.dismiss(session, ended);
+      // The others can do nothing until then.
+      if (timers.isVeryLate(now)) return timers.set(this.#withdrawal, now);
     }
   }
 

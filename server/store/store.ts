@@ -294,12 +294,22 @@ export function listNames(
   epochMs: number,
   left: readonly LeftLock[] = [],
 ): { readonly names: readonly NameState[]; readonly next: string | null } {
-  const isWanted = (name: string) => {
-    return name > after && name.startsWith(prefix) && !isBelow(name) && shows(name);
-  };
   const leftOn = Map.groupBy(left, ({ name }) => name);
-  const known = [...resources.keys(), ...leftOn.keys()];
-  const found = [...new Set(known.map(withoutSlot).filter(isWanted))].sort();
+  // Sorting hundreds of thousands of names takes a second: only those are kept that may be on the page.
+  const firstOf = (names: readonly string[]) => [...new Set(names)].sort().slice(0, limit + 1);
+  let found: string[] = [];
+  let last: string | undefined;
+  for (const known of [resources.keys(), leftOn.keys()]) {
+    for (const key of known) {
+      const name = withoutSlot(key);
+      if (last !== undefined && name > last) continue;
+      if (name > after && name.startsWith(prefix) && !isBelow(name) && shows(name)) found.push(name);
+      if (found.length < 4 * limit) continue;
+      found = firstOf(found);
+      last = found[limit];
+    }
+  }
+  found = firstOf(found);
   const names: NameState[] = [];
   let parties = 0;
   for (const name of found) {

@@ -119,6 +119,8 @@ export class Connections {
   readonly #silent = new Set<HttpConnection>();
   /** Connections with a deadline for the next frame. */
   readonly #awaited: Deadlines<Connection>;
+  /** Connections that were cut together: each may have a session with thousands of locks to end. */
+  readonly #ending: Deadlines<Timed & Pick<Connection, "conversation">>;
   readonly #heartbeats: Heartbeats;
   /** The number of connections of each address, and the silent ones among them. */
   readonly #addresses = new Map<string, { count: number; readonly silent: Set<HttpConnection> }>();
@@ -140,6 +142,7 @@ export class Connections {
     this.#shares = new Shares("connectionsMax", options.limits.connectionsMax);
     this.scheduler = new Scheduler(options.clock);
     this.#awaited = new Deadlines(options.timers, (connection, now) => this.#timeOut(connection, now));
+    this.#ending = new Deadlines(options.timers, ({ conversation }) => conversation.ended());
     this.#heartbeats = new Heartbeats(options.timers, () => this.#flush());
   }
 
@@ -293,14 +296,16 @@ export class Connections {
   }
 
   /** Records the end of a conversation; its connection is open until {@link gone}. */
-  leave(connection: Connection): void {
+  leave(connection: Connection, { isOneOfMany = false } = {}): void {
     if (!this.#open.delete(connection)) return;
     this.#uncount(connection);
     this.#leaving.add(connection);
     this.#setSilent(connection, true);
     this.#awaited.remove(connection);
     this.#heartbeats.remove(connection.pulse);
-    connection.conversation.ended();
+    const { conversation } = connection;
+    if (isOneOfMany) this.#ending.add({ conversation, dueMs: this.#options.clock.now(), heapIndex: -1 });
+    else conversation.ended();
   }
 
   /** Removes a connection that was closed. */
@@ -424,6 +429,7 @@ export class Connections {
         this.log.warn("connection.cut", { reason: "its client has most of unsentBytesMax", account });
       }
       this.setUnsent(connection, 0);
+      if (connection instanceof Connection) this.leave(connection, { isOneOfMany: true });
       connection.cut();
     }
   }
@@ -431,6 +437,7 @@ export class Connections {
   /** Closes every connection. */
   cutAll(): void {
     for (const connection of [...this.#open, ...this.#leaving]) connection.cut();
+    while (this.#ending.size > 0) this.#ending.run(Infinity);
   }
 
   /** Whether an address has as many connections as it may, without the silent ones. */

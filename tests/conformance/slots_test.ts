@@ -152,6 +152,24 @@ for (const [title, open] of Object.entries(STAGES)) {
     }
   });
 
+  test("[P-104] pages of a list have each name once and in order, also those with slots", async (askers) => {
+    const names = Array.from({ length: 30 }, (_, index) => `n${10 + index * 7 % 30}`);
+    for (const [index, name] of names.entries()) {
+      await askers.ask("a", { names: [name], mode: "EX", ...index % 2 ? { slots: 3, take: 3 } : {} });
+    }
+    const listed: string[] = [];
+    for (let after: string | null = ""; after !== null;) {
+      const query = { prefix: "", after, limit: 2, shows: () => true };
+      askers.stage.home("a").list("a" as SessionId, 999, query, askers.stage.nowMs);
+      await askers.stage.settle();
+      const [page] = askers.effects();
+      ok(page?.type === "listed");
+      listed.push(...page.names.map(({ name }) => name));
+      after = page.next;
+    }
+    deepEqual(listed, names.toSorted());
+  });
+
   test("[P-105] of several names the first free ones are taken", async (askers) => {
     const wish = { names: ["z", "a", "m"], mode: "EX", take: 1 } as const;
     const namesIn = (effect?: Effect) => effect?.type === "granted" && effect.fenced.map(({ name }) => name);

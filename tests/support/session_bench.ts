@@ -27,7 +27,9 @@ const WIDE = {
 
 /** Sessions to play with. */
 export class SessionBench implements Disposable {
-  readonly timers = new Timers();
+  /** The time that goes on during a turn. */
+  runningMs = () => 0;
+  readonly timers = new Timers(() => this.runningMs());
   readonly #storeTimers = new Timers();
   readonly sessions: Sessions;
   readonly store: DirectoryStore;

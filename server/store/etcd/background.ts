@@ -166,6 +166,11 @@ export class CallLimiter {
     }
   }
 
+  /** Whether calls of a session wait for their turn, other than new ones. */
+  isQueued(caller: CallPriority): boolean {
+    return this.#waiting.has(caller);
+  }
+
   /** Lets the calls that end with a session go on at once: they count for no share, and would pile up. */
   dismiss(caller: CallPriority): void {
     for (const go of [...this.#waiting.takeEnding(caller), ...this.#waitingNew.takeEnding(caller)]) {
@@ -208,6 +213,10 @@ class CallQueue {
   add(go: () => void, { session, account = session, endsWithSession = false }: CallPriority): void {
     this.#accounts.getOrInsertComputed(account, () => new Map())
       .getOrInsertComputed(session, () => new OrderedMap()).set(go, endsWithSession);
+  }
+
+  has({ session, account = session }: CallPriority): boolean {
+    return this.#accounts.get(account)?.has(session) ?? false;
   }
 
   /** Removes the calls of a session that end with it. */

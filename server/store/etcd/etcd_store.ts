@@ -79,7 +79,7 @@ import {
   type Waiter,
 } from "../../lock/request.ts";
 import { Resource } from "../../lock/resource.ts";
-import { refuseSlots, resourcesOf, withoutSlot } from "../../lock/slots.ts";
+import { refuseSlots, toBreak, withoutSlot } from "../../lock/slots.ts";
 import { type Cycle, findCycle } from "../../lock/wait_graph.ts";
 import {
   type Adopted,
@@ -90,7 +90,7 @@ import {
   type Store,
   type StoreEffect,
 } from "../store.ts";
-import { BackgroundWork, batched, CallLimiter, Quota } from "./background.ts";
+import { BackgroundWork, batched, CallLimiter, type CallPriority, Quota } from "./background.ts";
 import {
   type EtcdCalls,
   EtcdFault,
@@ -234,6 +234,7 @@ export class EtcdStore implements Store {
   readonly #undecided = new Set<LocalRequest | LocalConversion | Waiter>();
   readonly #dueQuota: Quota;
   readonly #taskTurns: CallLimiter;
+  readonly #breakTurns: CallLimiter;
   readonly #scanQuota: Quota;
   /** Names with long queues at which waits may be granted, once there is time to look. */
   readonly #unscanned = new Set<string>();
@@ -272,6 +273,7 @@ export class EtcdStore implements Store {
     this.#deadlines = new Heap(wake);
     this.#dueQuota = new Quota(DUE_PER_LOOK, options.nextLook);
     this.#taskTurns = new CallLimiter(options.nextLook, { most: Infinity, perLook: TASKS_PER_LOOK });
+    this.#breakTurns = new CallLimiter(options.nextLook, { most: Infinity, perLook: 1 });
     this.#scanQuota = new Quota(SCANNED_PER_LOOK, options.nextLook);
     this.#clocks.set(host.clock, host.zeroMs);
     const work = this.#work = new BackgroundWork(times.restMs, onBroken);
@@ -789,7 +791,7 @@ export class EtcdStore implements Store {
     const breakLocks = async () => {
       for (let attempt = 0; isWanted(); attempt++) {
         try {
-          const effect = await this.#break(command, { note, tried, send });
+          const effect = await this.#break(command, { note, tried, send, caller: reply.asker?.caller });
           if (effect) return this.#give(reply, effect);
         } catch (error) {
           if (!(error instanceof EtcdFault)) throw error;
@@ -802,24 +804,21 @@ export class EtcdStore implements Store {
   }
 
   /** Undefined: a lock has changed meanwhile, so the name has to be checked again. */
-  async #break(command: Break, { note, tried, send }: {
+  async #break(command: Break, { note, tried, send, caller }: {
     readonly note: NoteValue;
+    readonly caller: CallPriority | undefined;
     readonly tried: TriedBreaks;
     readonly send: (plan: Transaction) => Promise<Outcome | undefined>;
   }): Promise<Effect | undefined> {
     const { session, request, name, token } = command;
-    // Locks in NL exclude no other lock, so they are skipped.
-    const heldOf = () =>
-      resourcesOf(this.#mirror.resources, name).flatMap(({ held }) => [...held]).filter(({ mode }) =>
-        mode !== "NL"
-      );
     await this.#catchUp();
-    const meant = heldOf().filter((place) => place.token === token);
+    // Thousands of breaks may have waited for the same write, and their name may have thousands of holders.
+    const scan = () => Promise.resolve(toBreak(this.#mirror.resources, name, token));
+    const { meant, other } = await this.#breakTurns.run(scan, caller);
     for (const place of meant) {
       const { request: { session: { id }, places }, mode } = place;
       const { paths, slots } = place.request.wanted;
       const key = requestId(id, place.request.id, slots);
-      // A lock of several slots is met at each of them.
       if (place.request.state === "ended" || tried.get(key)?.isDone) continue;
       const attempt = { party: partyOf(place, this.#epochMs), isDone: false };
       tried.set(key, attempt);
@@ -837,7 +836,6 @@ export class EtcdStore implements Store {
     const parties = [...tried].filter(([key, { isDone }]) => isDone || this.#mirror.note(key)?.by === note.by)
       .map(([, { party }]) => party);
     if (parties.length > 0) return { type: "broken", session, request, parties };
-    const [other] = heldOf();
     const state = other ? `it is held with token ${other.token}` : "nobody holds it";
     const message = `Cannot break ${name} with token ${token}: ${state}`;
     return refused(command, other ? "STALE_TOKEN" : "NOT_HELD", message);
@@ -2110,7 +2108,7 @@ export class EtcdStore implements Store {
       void this.#dueQuota.use()?.then(this.#options.wake);
       if (due instanceof LockRequest || due instanceof Conversion) {
         void this.#work.run(this.#deleteOverdue(due));
-      } else if ("what" in due) this.#give(due, unavailable(due, due.what));
+      } else if ("what" in due) this.#replyDue(due, now);
       else if ("lock" in due) this.#conversionDue(due, now);
       else if (due.state === "held") this.#lockDue(due, now);
       else this.#waitDue(due, now);
@@ -2120,6 +2118,18 @@ export class EtcdStore implements Store {
   /** When etcd counts as silent, unless it answers before. */
   get #silentMs(): number {
     return this.#sessions.answeredMs + TRY_ANSWER_MS;
+  }
+
+  /**
+   * Refuses a command, unless it is about a lock, and its session's calls wait for their turn while etcd
+   * answers. Else each of thousands of renewals would be refused just before it is done.
+   */
+  #replyDue(reply: Reply, now: number): void {
+    const { asker, lock, isConvert, what } = reply;
+    const mayWait = asker && lock !== undefined && !isConvert && now < this.#silentMs;
+    if (!mayWait || !this.#sessions.isQueued(asker)) return this.#give(reply, unavailable(reply, what));
+    reply.dueMs = now + TRY_ANSWER_MS;
+    this.#deadlines.add(reply);
   }
 
   /** Handles a request that was not granted in time, or that etcd has not answered. */

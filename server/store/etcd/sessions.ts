@@ -470,6 +470,11 @@ export class EtcdSessions {
     }
   }
 
+  /** Whether calls of a session wait for their turn. */
+  isQueued({ caller }: EtcdSession): boolean {
+    return this.#limiter.isQueued(caller);
+  }
+
   /**
    * Records in etcd that a session is resumed here, so that earlier attempts at other daemons are refused. If
    * another daemon has the session, it is gone when this resolves.
@@ -491,7 +496,12 @@ export class EtcdSessions {
     };
     // Several at a time would make each other fail.
     session.record ??= batched(() => this.#work.run(record()));
-    return await Promise.race([session.record(), this.#work.pause(ANSWER_MS).then(() => CANNOT_RESUME)]);
+    const fault = await Promise.race([
+      session.record(),
+      this.#work.pause(ANSWER_MS).then(() => CANNOT_RESUME),
+    ]);
+    // Of thousands that were recorded together only the last is answered with all locks of the session.
+    return fault ?? (attempt < session.attempt ? overtaken(attempt, session.attempt) : undefined);
   }
 
   /**

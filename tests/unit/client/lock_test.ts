@@ -319,6 +319,17 @@ Deno.test("[P-44] Client.break gives those whose locks it ended", async () => {
   await rejects(client.break("a", { token: 7, reason: "" }), { code: "BAD_REQUEST" });
 });
 
+Deno.test("[P-44] Client.break goes on while more locks may have the token", async () => {
+  const { client, server } = await openClient();
+  const breaking = client.break("a", { token: 7, reason: "too many" });
+  for (let answers = 0; answers < 2; answers++) {
+    server.say({ id: server.take("break").id, ok: true, broken: Array(1_000).fill(party) });
+    await settle();
+  }
+  server.refuse(server.take("break").id, "NOT_HELD");
+  equal((await breaking).length, 2_000);
+});
+
 Deno.test("[P-47] Administrator.kick sends nothing that the server would refuse, or hang up on", async () => {
   const { client: { administrator }, server } = await openClient();
   for (const reason of ["", "x".repeat(100_000)]) {

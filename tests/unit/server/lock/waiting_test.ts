@@ -646,6 +646,18 @@ Deno.test("[P-44] break compares: a later lock is not hit, nor one of another na
     z break x 2 why -> -z0 STALE_TOKEN`);
 });
 
+Deno.test("[P-44] [P-86] break ends a thousand of the readers that share a token at a time", () => {
+  const bench = new LockBench({ locksPerSessionMax: 2_000 });
+  bench.open("a");
+  for (let id = 1; id <= 1_500; id++) bench.acquire("a", id, "PR");
+  const [session, name, token] = ["a" as SessionId, "x", 7];
+  for (const place of bench.table.resources.get(name)!.held) place.token = token;
+  for (const left of [500, 0]) {
+    bench.table.break({ session, request: 9_999, name, token, reason: "too many" }, bench.now);
+    equal(bench.table.lockCount, left);
+  }
+});
+
 Deno.test("[P-44] break tells with which token the name is held", () => {
   const bench = play("a 1 EX -> +a1");
   bench.table.break({ session: "z" as never, request: 9, name: "x", token: 7, reason: "" }, 0);

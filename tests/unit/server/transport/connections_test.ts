@@ -6,7 +6,7 @@ import { type Log, SILENT_LOG } from "../../../../server/base/log.ts";
 import type { Conversation } from "../../../../server/dialect/conversation.ts";
 import {
   type Client,
-  type Connection,
+  Connection,
   Connections,
   Heartbeats,
   Pulse,
@@ -79,6 +79,28 @@ Deno.test("[P-60] Connections cuts strangers that do not read before a client, w
   for (const host of [2, 3, 4, 5]) connections.setUnsent(at(`192.0.2.${host}`), 20_000 + host);
   connections.turn(() => {});
   deepEqual(cut, ["192.0.2.5", "192.0.2.4"]);
+});
+
+Deno.test("[P-86] Connections ends the sessions of those that it cuts together in later turns", () => {
+  const { connections, connection: { conversation }, timers, clock } = setUp();
+  const happened: string[] = [];
+  class Unread extends Connection {
+    readonly peer = "192.0.2.2";
+    readonly conversation = { ...conversation, ended: () => void happened.push("ended") };
+    flush(): void {}
+    cut(): void {
+      happened.push("cut");
+      connections.gone(this);
+    }
+  }
+  for (const connection of [new Unread(), new Unread()]) {
+    connections.enter(connection);
+    connections.setUnsent(connection, 90_000, "eve");
+  }
+  connections.turn(() => {});
+  deepEqual(happened, ["cut", "cut"]);
+  timers.run(clock.ms);
+  deepEqual(happened, ["cut", "cut", "ended", "ended"]);
 });
 
 Deno.test("[T-5] Connections gives a stranger the time of a hello, whatever is sent to it", () => {
@@ -333,7 +355,7 @@ Deno.test("[P-86] Heartbeats gives few peers up in one turn when their ends take
   for (const { pulse } of peers) heartbeats.heard(pulse, 0);
   timers.run(100);
   timers.run(300);
-  equal(ended(), 4);
+  equal(ended(), 1);
   while (timers.nextMs() <= 300) timers.run(300);
   equal(ended(), peers.length);
 });

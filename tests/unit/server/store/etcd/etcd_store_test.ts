@@ -579,6 +579,43 @@ Deno.test("[P-86] EtcdStore asks etcd once for many breaks of a name that nobody
   equal(stage.etcd.transactions - before, 1);
 });
 
+Deno.test("[P-86] EtcdStore lets the sockets have their turn between breaks", async () => {
+  await using stage = new FakeEtcdStage({ daemons: 1 });
+  await playOnStores(stage, "a 1 EX -> +a1");
+  const look = holdSocketsUp(stage);
+  for (let request = 2; request < 12; request++) {
+    stage.home("a").break({ session: "a" as SessionId, request, name: "x", token: 999, reason: "r" }, 0);
+  }
+  await breathe();
+  deepEqual(said(stage), ["refused a2 STALE_TOKEN"]);
+  look();
+  await stage.settle();
+  equal(said(stage).length, 9);
+});
+
+Deno.test("[P-43] EtcdStore lets renewals wait for their turn while etcd answers", async () => {
+  await using stage = new FakeEtcdStage({ daemons: 1 });
+  const wishes = Array.from({ length: 100 }, (_, index) => {
+    return { names: [`x${index}`], mode: "EX", waitMs: Infinity, ttlMs: 60_000 } as const;
+  });
+  const { store, session } = askMany(stage, wishes);
+  await stage.settle();
+  said(stage);
+  let look = holdSocketsUp(stage);
+  for (let lock = 1; lock <= wishes.length; lock++) store.renew({ session, request: 100 + lock, lock });
+  await breathe();
+  // One more turn of calls, which etcd answers.
+  stage.nowMs = 4_500;
+  look();
+  look = holdSocketsUp(stage);
+  await breathe();
+  stage.nowMs = 5_000;
+  stage.tick();
+  look();
+  await stage.settle();
+  deepEqual(said(stage).map((each) => each.split(" ")[0]), wishes.map(() => "renewed"));
+});
+
 Deno.test("[P-86] EtcdStore drops the breaks of a session that has ended before their turn", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
   await playOnStores(stage, "a 1 EX -> +a1\nb 1 EX y -> +b1");

@@ -4,6 +4,7 @@
  * @module
  */
 import { deepEqual, equal, match, ok } from "node:assert/strict";
+import type { Fault } from "../../../../../client/protocol/codes.ts";
 import type { EtcdStore } from "../../../../../server/store/etcd/etcd_store.ts";
 import { WaitQueue } from "../../../../../server/lock/queue.ts";
 import { slotNames } from "../../../../../server/lock/slots.ts";
@@ -514,7 +515,10 @@ Deno.test("[P-16] [P-86] EtcdStore records many resumes of a session together", 
   const first = resume(1);
   await eventually("the first is sent", () => stage.etcd.transactions > before);
   const others = Array.from({ length: 99 }, (_, index) => resume(index + 2));
-  deepEqual(new Set(await Promise.all([first, ...others])), new Set([undefined]));
+  // Only the last one is told all locks of the session.
+  await first;
+  const faults = await Promise.all(others) as (Fault | undefined)[];
+  deepEqual(faults.map((fault) => fault?.code), [...Array(98).fill("BAD_REQUEST"), undefined]);
   equal(stage.etcd.transactions - before, 2);
   const refusal = await adopt(two, "d1", 99);
   match(refusal && "message" in refusal ? refusal.message : "", /not above 100/);
