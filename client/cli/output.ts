@@ -261,18 +261,33 @@ export function explanationText(names: readonly ExplainedName[], nowMs: number):
     return refs.length === 0 ? "" : ` ← ${[...new Set(blockers)].join(", ")}`;
   };
   return names.map(({ name, held, waiting, heldCount, waitingCount, outside, outsideHolder }) => {
+    // A path lock is listed at the directories above its path, too.
+    const modeText = ({ mode, path = name }: Party) => path === name ? mode : `${mode} on ${path}`;
+    const heldRow = (party: Party, ...more: (string | undefined)[]) => {
+      return [
+        "held",
+        modeText(party),
+        ownerText(party),
+        joined(holdText(party, nowMs), ...more, party.reason),
+      ];
+    };
     const rows = [
       ...held.map((party) => {
         const wish = party.convertingTo && `wants ${party.convertingTo}${refsText(party.blockedBy)}`;
-        return ["held", party.mode, ownerText(party), joined(holdText(party, nowMs), wish, party.reason)];
+        return heldRow(party, wish);
       }),
       ...moreRow(heldCount - held.length),
-      ...outsideRow(outside, outsideHolder, nowMs),
+      ...(outside === null ? [] : [
+        outsideHolder
+          ? heldRow(outsideHolder, outsideHolder.daemon && `at ${outsideHolder.daemon}`)
+          : ["held", outside, "another process"],
+      ]),
       ...waiting.map((party) => {
         const isOutside = party.blockedBy.length === 0 && outside !== null;
         const wait = `for ${age(nowMs - party.since)}`;
         const blockers = isOutside ? " ← another process" : refsText(party.blockedBy);
-        return [ordinal(party.position), party.mode, ownerText(party), joined(wait + blockers, party.reason)];
+        const text = joined(wait + blockers, party.reason);
+        return [ordinal(party.position), modeText(party), ownerText(party), text];
       }),
       ...moreRow(waitingCount - waiting.length),
     ];
@@ -287,18 +302,6 @@ function joined(...words: readonly (string | undefined)[]): string {
 
 function moreRow(count: number): string[][] {
   return count > 0 ? [["", "", `and ${count} more`]] : [];
-}
-
-function outsideRow(mode: string | null, holder: Party | undefined, nowMs: number): string[][] {
-  if (mode === null) return [];
-  if (holder === undefined) return [["held", mode, "another process"]];
-  const at = holder.daemon === undefined ? "" : ` at ${holder.daemon}`;
-  return [[
-    "held",
-    holder.mode,
-    ownerText(holder),
-    joined(`since ${age(nowMs - holder.since)}${at}`, holder.reason),
-  ]];
 }
 
 function holdText(party: Party, nowMs: number): string {

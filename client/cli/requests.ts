@@ -53,7 +53,8 @@ export async function explain(words: Words): Promise<void> {
   await withClient(words, async (client) => {
     const names = await client.explain(name);
     await printResult(words, names, ({ nowMs }) => explanationText(names, nowMs), client.now());
-    if (names[0]) await tellIfFree(client, names[0]);
+    // Only `who` tells of path locks above the name and below it.
+    if (names[0]?.heldCount === 0) await tellIfFree(client, await client.who(name));
   });
 }
 

@@ -208,10 +208,9 @@ function lockRoutes(parts: HttpParts, locks: HttpLocks): Routes {
     "POST /v1/locks/:lock/renew": async (request) => {
       const lock = await find(request);
       const command = readRest("renew", await request.bodyFields(limits), { lock: lock.request });
-      const { expires } = await lock.session.ask("renewed", command);
-      const expiresIn = locks.expiresInMs(lock, expires);
-      lock.ttlMs = command.ttl ?? lock.ttlMs;
-      return json({ lock: lock.id, ttl: lock.ttlMs ?? expiresIn, expires, expiresIn });
+      const { expires, ttlMs } = await lock.session.ask("renewed", command);
+      lock.ttlMs = ttlMs;
+      return json({ lock: lock.id, ttl: ttlMs, expires, expiresIn: locks.expiresInMs(lock, expires) });
     },
     "POST /v1/locks/:lock/convert": async (request) => convert(request, await find(request), limits),
     "POST /v1/locks/:lock/verify": async (request) => {

@@ -268,11 +268,11 @@ export function termsOf(
 /** Makes the answer to a renew of a lock that now ends at `endsMs`, monotonic like `now`. */
 export function renewed(
   { session, request, lock }: LockCommand,
-  endsMs: number,
+  { endsMs, ttlMs }: Pick<LockRequest, "endsMs" | "ttlMs">,
   { now, epochMs }: { readonly now: number; readonly epochMs: number },
 ): Renewed {
   const expires = wallTime(endsMs, epochMs);
-  const answer = { type: "renewed", session, request, lock } as const;
+  const answer = { type: "renewed", session, request, lock, ...ttlMs < Infinity && { ttlMs } } as const;
   // Rounded down, so that a holder never assumes more time than it has. But a whole ttl stays whole, whatever
   // the sum has lost in floating point: less says that `maxHold` is near [P-43].
   const expiresInMs = Math.max(0, Math.floor(endsMs - now + 0.001));

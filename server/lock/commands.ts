@@ -181,6 +181,8 @@ export interface Renewed extends LockCommand {
   readonly expires?: number;
   /** The same as a duration, in milliseconds. */
   readonly expiresInMs?: number;
+  /** How long it lives after each renewal, in milliseconds; absent: it needs none. */
+  readonly ttlMs?: number;
 }
 
 /** A lock is held, as the kernel or the server has confirmed. */

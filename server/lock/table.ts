@@ -376,7 +376,7 @@ export class LockTable {
     }
     this.#startLife(held, now);
     this.changed(held);
-    this.#emit(renewed(command, held.endsMs, { now, epochMs: this.#epochMs() }));
+    this.#emit(renewed(command, held, { now, epochMs: this.#epochMs() }));
   }
 
   /** Stores a value for later holders. */

@@ -33,6 +33,9 @@ Deno.test("explain shows the chain, for people and for programs", async () => {
   const free = await runCommand(daemon.url, ["explain", "free"]);
   deepEqual([free.code, free.output], [0, "free\n  free\n"]);
   match(free.errors, /nobody holds or waits for free/);
+  await a.acquire("site/assets", { tree: true });
+  match((await runCommand(daemon.url, ["explain", "site/other"])).output, /held {2}EX on site\/assets /);
+  equal((await runCommand(daemon.url, ["explain", "site/assets/img"])).errors, "");
   for (
     const words of [["explain"], ["explain", "a", "b"], ["explain", "../a"], ["explain", "a", "-o", "yaml"]]
   ) {

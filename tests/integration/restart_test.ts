@@ -151,7 +151,7 @@ Deno.test("[I-18] an HTTP lock is renewed and released at the next daemon, by it
     ok((await ask("POST", `/${lock}/renew`, key)).answer.expires > Date.now() + 50_000);
   }
   const { answer: { ttl } } = await ask("POST", `/${lock}/renew`, key);
-  ok(ttl > 59_000 && ttl <= 60_000, `${ttl}`);
+  equal(ttl, 60_000);
   equal((await ask("DELETE", `/${lock}`, key)).status, 200);
   equal((await ask("POST", "", undefined, { name: "a", wait: 0 })).status, 201);
   const long = (await ask("POST", "", undefined, { name: "long", ttl: 7_200_000 })).answer;

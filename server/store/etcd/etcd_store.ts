@@ -1081,7 +1081,7 @@ export class EtcdStore implements Store {
       // Its time counts from the answer [P-43].
       const now = this.#now;
       this.#startLife(lock, now);
-      this.#give(reply, renewed(command, lock.endsMs, { now, epochMs: this.#epochMs }));
+      this.#give(reply, renewed(command, lock, { now, epochMs: this.#epochMs }));
     });
   }
 

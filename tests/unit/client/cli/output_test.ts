@@ -164,6 +164,8 @@ Deno.test("explanationText tells what is held outside, and what is to be convert
     request: 1,
     mode: "PW",
     since: NOW - 60_000,
+    token: 7,
+    keptUntil: NOW + 5_000,
     daemon: "app4[9]",
     reason: "far",
   } as const;
@@ -181,7 +183,7 @@ Deno.test("explanationText tells what is held outside, and what is to be convert
       outside: "PW",
       outsideHolder: holder,
     }], NOW),
-    "x\n  held  PW  session so  since 1m at app4[9]  far\n",
+    "x\n  held  PW  session so  since 1m, token 7, kept for 5s  at app4[9]  far\n",
   );
   const held = [
     { ...a, mode: "PR", since: NOW, convertingTo: "EX", blockedBy: [{ session: "sb", request: 4 }] },
