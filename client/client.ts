@@ -433,11 +433,13 @@ export class Client extends Requester implements AsyncDisposable {
    */
   async break(name: string, { token, reason }: BreakOptions): Promise<readonly Party[]> {
     const parties: Party[] = [];
-    for (;;) {
+    for (let beganMs;;) {
       try {
         const { broken } = await ask(this.#failover, "break", { name, token, reason });
         parties.push(...broken);
-        if (broken.length < BREAK_LOCKS_MAX) return parties;
+        const firstMs: number = beganMs ??= this.now() ?? 0;
+        // The oldest go first. Readers that come back get the same token, and would keep this going.
+        if (broken.length < BREAK_LOCKS_MAX || broken.some(({ since }) => since > firstMs)) return parties;
       } catch (error) {
         const isNoneLeft = error instanceof LockError && ["NOT_HELD", "STALE_TOKEN"].includes(error.code);
         if (isNoneLeft && parties.length > 0) return parties;

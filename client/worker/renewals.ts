@@ -173,6 +173,8 @@ export interface RenewalsOptions {
 interface Renewal {
   readonly lifeMs: number;
   stop: () => void;
+  /** Whether a renewal of a lock is unanswered, and whether the next one waits for that. */
+  state: "answered" | "asked" | "overdue";
 }
 
 /** Renews leases over one connection, with requests between those of the client. */
@@ -205,7 +207,7 @@ export class Renewals {
   /** Renews a lease whenever a quarter of its duration has passed. */
   keep(lease: LeaseId, lifeMs: number): void {
     this.drop(lease);
-    const renewal = { lifeMs, stop: () => {} };
+    const renewal: Renewal = { lifeMs, stop: () => {}, state: "answered" };
     this.#renewals.set(lease, renewal);
     this.#arm(lease, renewal);
   }
@@ -246,8 +248,12 @@ export class Renewals {
     const sent = this.#sent.get(message.id);
     this.#sent.delete(message.id);
     const renewal = sent && this.#renewals.get(sent.lease);
-    if (renewal === undefined || !message.ok) return true;
+    if (renewal === undefined) return true;
     const { lease, sentMs } = sent!;
+    const isOverdue = renewal.state === "overdue";
+    renewal.state = "answered";
+    if (isOverdue) this.#renew(lease, renewal);
+    if (!message.ok) return true;
     if (typeof lease !== "number" && this.unheardLosses > 0) return true;
     const { validFor = 0, expiresIn = Infinity } = message as PingAnswer & AnswerByOperation["renew"];
     // What gives less than a whole lease counts as an earlier renewal.
@@ -260,11 +266,19 @@ export class Renewals {
   #arm(lease: LeaseId, renewal: Renewal, leftMs = renewal.lifeMs): void {
     renewal.stop();
     renewal.stop = this.#options.clock.after(leftMs / 4, () => {
-      this.#arm(lease, renewal);
-      const id = ++this.#lastId;
-      this.#sent.set(id, { lease, sentMs: this.#options.clock.now() });
-      this.#ask(typeof lease === "number" ? { id, op: "renew", lock: lease } : { id, op: "ping" });
+      // More renewals of a lock would make a slow store slower.
+      if (renewal.state === "asked") renewal.state = "overdue";
+      else this.#renew(lease, renewal);
     });
+  }
+
+  #renew(lease: LeaseId, renewal: Renewal): void {
+    this.#arm(lease, renewal);
+    const id = ++this.#lastId;
+    this.#sent.set(id, { lease, sentMs: this.#options.clock.now() });
+    if (typeof lease !== "number") return this.#ask({ id, op: "ping" });
+    renewal.state = "asked";
+    this.#ask({ id, op: "renew", lock: lease });
   }
 
   #ask(request: Parameters<typeof encodeRequest>[0]): void {

@@ -445,6 +445,7 @@ class Lock:
         self._until = _end_of(_now() if self._is_late else sent, min(self._ttl, self._max_hold))
         self._renew_at = sent + self._ttl / 3
         self._last_change = 0
+        self._renewal: Optional[_Request] = None  # the last one
         # The program may have stood still since the server last vouched for the session [P-18].
         self._proof = session.ping() if _now() >= session.valid_until else None
         session.keep(self._id, self)
@@ -562,11 +563,21 @@ class Lock:
             raise
 
     def _confirm(self, until: float) -> None:
-        """Makes sure that a lock that was just granted is held."""
-        if self._proof is not None:
-            self._proof.result()
-        if self._is_late:
-            self._insist(self.renew, until)
+        """Makes sure that a lock that was just granted is held, within the wait that ends at `until`."""
+
+        def answer(request: _Request) -> None:
+            request.result(-1 if until == math.inf else max(until + ANSWER_SECONDS - _now(), 0))
+
+        try:
+            if self._proof is not None:
+                answer(self._proof)
+            if self._is_late:
+                self.check()
+                self._insist(lambda: self._heed(lambda: answer(self._ask_to_renew())), until)
+        except LockTimeout:
+            self._session.send(_Request("cancel", {"request": self._id}))
+            self._released()
+            raise
         self.check()
 
     def _end(self) -> float:
@@ -596,6 +607,13 @@ class Lock:
             thread = threading.Thread(target=function, args=(self,), name=callback, daemon=True)
             self._session.callbacks.append(thread)
 
+    def _renew_in_time(self) -> None:
+        """Renews the lock, unless that is under way: more requests would make a slow store slower."""
+        if self._renewal is None or self._renewal.answered.is_open:
+            self._ask_to_renew()
+        else:
+            self._renew_at = _now() + self._ttl / 6
+
     def _ask_to_renew(self, ttl: Optional[float] = None) -> _Request:
         def done(answer: Message, sent: float) -> None:
             # An answer from before the last change of `ttl` says nothing any more.
@@ -614,6 +632,7 @@ class Lock:
 
         def send() -> None:
             self._session.put(request)
+            self._renewal = request
             if ttl and round(ttl * 1000) >= TTL_MS_MIN:
                 self._last_change = request.id
                 # The server may count the new life before its answer comes, and though that is a refusal.
@@ -1026,7 +1045,7 @@ class _Session:
                 continue
             if self._socket is not None:
                 if lock._renew_at <= now:
-                    lock._ask_to_renew()
+                    lock._renew_in_time()
                 times.append(lock._renew_at)
             times.append(lock._end())
         while self._lost and self._lost[0][0] <= now:

@@ -951,6 +951,25 @@ class ClockTest(unittest.TestCase):
             heard = [server.heard.get(timeout=PATIENCE) for _ in range(5)]
             self.assertEqual(heard, ["hello", "acquire", "renew", "renew", "release"])
 
+    def test_wait_ends_in_time_when_its_late_grant_is_not_confirmed(self) -> None:
+        is_over = threading.Event()
+        with FakeServer({}) as server, distrilock.connect(server.url) as client:
+            server.before["acquire"] = lambda: time.sleep(0.4)
+            server.before["renew"] = lambda: None if is_over.wait(PATIENCE) else "INTERNAL"
+            self.assertRaises(distrilock.LockTimeout, client.acquire, "a", wait=0.5, max_hold=30)
+            is_over.set()
+            heard = [server.heard.get(timeout=PATIENCE) for _ in range(4)]
+            self.assertEqual(heard, ["hello", "acquire", "renew", "cancel"])
+
+    def test_lock_has_one_renewal_under_way_at_a_time(self) -> None:
+        with FakeServer({}) as server, distrilock.connect(server.url) as client:
+            lock = client.acquire("a", ttl=1.5)
+            server.is_silent = True
+            self.assertTrue(lock.lost.wait(PATIENCE))
+            server.is_silent = False
+            heard = [server.heard.get(timeout=PATIENCE) for _ in range(4)]
+            self.assertEqual(heard, ["hello", "acquire", "renew", "release"])
+
     def test_slow_renewal_is_not_taken_from_max_hold(self) -> None:
         now, delays = distrilock._now(), [0]
         with mock.patch.object(distrilock, "_now", lambda: now + sum(delays)):

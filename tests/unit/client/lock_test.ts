@@ -319,8 +319,8 @@ Deno.test("[P-44] Client.break gives those whose locks it ended", async () => {
   await rejects(client.break("a", { token: 7, reason: "" }), { code: "BAD_REQUEST" });
 });
 
-Deno.test("[P-44] Client.break goes on while more locks may have the token", async () => {
-  const { client, server } = await openClient();
+Deno.test("[P-44] Client.break goes on while more locks may have the token, but not for later ones", async () => {
+  const { client, server } = await openClient({}, undefined, { now: 5_000 });
   const breaking = client.break("a", { token: 7, reason: "too many" });
   for (let answers = 0; answers < 2; answers++) {
     server.say({ id: server.take("break").id, ok: true, broken: Array(1_000).fill(party) });
@@ -328,6 +328,10 @@ Deno.test("[P-44] Client.break goes on while more locks may have the token", asy
   }
   server.refuse(server.take("break").id, "NOT_HELD");
   equal((await breaking).length, 2_000);
+  const again = client.break("a", { token: 7, reason: "they come back" });
+  const later = { ...party, since: 5_001 };
+  server.say({ id: server.take("break").id, ok: true, broken: Array(1_000).fill(later) });
+  equal(await stateOf(again), "fulfilled");
 });
 
 Deno.test("[P-47] Administrator.kick sends nothing that the server would refuse, or hang up on", async () => {

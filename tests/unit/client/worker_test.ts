@@ -217,8 +217,8 @@ Deno.test("A worker's confirmation counts from when its renewal was sent, by the
   stage.clock.stall(700);
   await stage.workerClock.advance(700);
   stage.answer();
-  // Renewed at 250 and 500: 1,000 ms from there, less 50 ms of margins, less the 200 ms since.
-  equal(lock.remaining(), 750);
+  // Renewed at 250: 1,000 ms from there, less 50 ms of margins, less the 450 ms since.
+  equal(lock.remaining(), 500);
 });
 
 Deno.test("A worker's confirmations count in full again after a sleep that the client has noticed", async () => {
@@ -360,16 +360,17 @@ function setUp() {
   return { clock, sent, confirmed, renewals };
 }
 
-Deno.test("Renewals renews whenever a quarter of a life has gone by, and confirms with when that was sent", async () => {
+Deno.test("Renewals renews whenever a quarter of a life has gone by and the last answer came, and confirms with when that was sent", async () => {
   const { clock, sent, confirmed, renewals } = setUp();
   renewals.keep(7, 4_000);
   renewals.keep("session", 7_200);
   await clock.advance(2_000);
-  deepEqual(sent.map(({ op, lock }) => [op, lock]), [["renew", 7], ["ping", undefined], ["renew", 7]]);
+  deepEqual(sent.map(({ op, lock }) => [op, lock]), [["renew", 7], ["ping", undefined]]);
   clock.stall(100);
   equal(renewals.take(`{"id":${sent[0]!.id},"ok":true,"lock":7,"expires":1}`), true);
   equal(renewals.take(`{"id":${sent[1]!.id},"ok":true}`), true);
-  deepEqual(confirmed, [[7, 1_000], ["session", 1_800]]);
+  renewals.take(`{"id":${sent[2]!.id},"ok":true,"lock":7,"expires":1}`);
+  deepEqual(confirmed, [[7, 1_000], ["session", 1_800], [7, 2_100]]);
 });
 
 Deno.test("[P-35] [I-12] Renewals confirms a lock for no longer than its maxHold lasts", async () => {
@@ -383,12 +384,13 @@ Deno.test("[P-35] [I-12] Renewals confirms a lock for no longer than its maxHold
 Deno.test("Renewals confirms nothing that was refused, is answered twice, or is not kept any more", async () => {
   const { clock, sent, confirmed, renewals } = setUp();
   renewals.keep(7, 4_000);
-  await clock.advance(3_000);
+  await clock.advance(2_000);
   const answer = (id: number) => `{"id":${id},"ok":true,"lock":7}`;
   renewals.take(`{"id":${sent[0]!.id},"ok":false,"error":{"code":"NOT_HELD","message":""}}`);
   renewals.take(answer(sent[1]!.id));
   renewals.take(answer(sent[1]!.id));
   deepEqual(confirmed, [[7, 2_000]]);
+  await clock.advance(1_000);
   renewals.drop(7);
   equal(renewals.take(answer(sent[2]!.id)), true, "it is not for the client either");
   await clock.advance(10_000);
