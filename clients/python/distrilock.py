@@ -607,13 +607,6 @@ class Lock:
             thread = threading.Thread(target=function, args=(self,), name=callback, daemon=True)
             self._session.callbacks.append(thread)
 
-    def _renew_in_time(self) -> None:
-        """Renews the lock, unless that is under way: more requests would make a slow store slower."""
-        if self._renewal is None or self._renewal.answered.is_open:
-            self._ask_to_renew()
-        else:
-            self._renew_at = _now() + self._ttl / 6
-
     def _ask_to_renew(self, ttl: Optional[float] = None) -> _Request:
         def done(answer: Message, sent: float) -> None:
             # An answer from before the last change of `ttl` says nothing any more.
@@ -628,7 +621,6 @@ class Lock:
             self._until = max(sent + left, min(known, _now() + left))
             self._is_late = False
             self._renew_at = sent + self._ttl / 3
-            self._session.due = 0
 
         def send() -> None:
             self._session.put(request)
@@ -1017,6 +1009,8 @@ class _Session:
                 if self.is_closing and request.op == "acquire":  # The bye behind it ends the lock.
                     error = _gone("the client was closed")
                 request.settle(message, error)
+                if request.op == "renew":  # The next one may be due.
+                    self.due = 0
         elif push == "ping":
             self.ping()
         elif push == "draining":
@@ -1043,9 +1037,10 @@ class _Session:
                 self._lost.append((now + STOP_SECONDS, lock._id))
                 lock._lose(lock._why)
                 continue
-            if self._socket is not None:
+            # One renewal at a time: more would make a slow store slower.
+            if self._socket is not None and (lock._renewal is None or lock._renewal.answered.is_open):
                 if lock._renew_at <= now:
-                    lock._renew_in_time()
+                    lock._ask_to_renew()
                 times.append(lock._renew_at)
             times.append(lock._end())
         while self._lost and self._lost[0][0] <= now:
