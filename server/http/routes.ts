@@ -14,6 +14,7 @@ import { type History, HISTORY_STEP_MS } from "../observe/history.ts";
 import { EXPOSITION_TYPE } from "../observe/metrics.ts";
 import type { Administration, AdministrationVerb, Administrator } from "../session/administration.ts";
 import type { Sessions } from "../session/sessions.ts";
+import { httpShare } from "../transport/connections.ts";
 import { ASSETS } from "../web/assets.ts";
 import { dutchRoutes } from "./double_dutch.ts";
 import { EventStreams } from "./events.ts";
@@ -323,7 +324,7 @@ function nameRoutes(parts: HttpParts): Routes {
 }
 
 /** The daemon and its sessions (section 4). */
-function daemonRoutes({ administration, history, limits, sessions, turn }: HttpParts): Routes {
+function daemonRoutes({ administration, history, limits, sessions, serve }: HttpParts): Routes {
   const admitted = ({ client }: HttpRequest, verb: AdministrationVerb): Administrator => {
     const administrator = administration.admit({ access: client.caller, client: client.profile }, verb);
     if ("code" in administrator) throw new Refusal(administrator);
@@ -347,7 +348,8 @@ function daemonRoutes({ administration, history, limits, sessions, turn }: HttpP
         throw new Refusal({ code: "SESSION_GONE", message });
       }
       const fault = await new Promise<Fault | undefined | void>((resolve) => {
-        turn(() => resolve(administrator.kick({ session, reason })));
+        const share = httpShare(request.client.caller.account);
+        void serve(share, () => resolve(administrator.kick({ session, reason })));
       });
       if (fault) throw new Refusal(fault);
       return json({ session });

@@ -76,6 +76,9 @@ const WITHDRAWAL_LOOK_MS = 60_000;
  */
 const BRIEF_SHARE = 1 / 2;
 
+/** After this many waits, a drain leaves those of further sessions to the next turn. */
+const REFUSED_PER_TURN = 5_000;
+
 export class Sessions {
   readonly store: Store;
   readonly clock: Clock;
@@ -109,6 +112,9 @@ export class Sessions {
   #commandMs: number | undefined;
   /** Ends the sessions whose access has expired. */
   readonly #withdrawal: Task = { dueMs: Infinity, heapIndex: -1, run: () => this.endWithdrawn() };
+  /** The sessions whose waits a drain has refused, and the task for the others. */
+  readonly #drained = new Set<SessionId>();
+  readonly #nextRefusals: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#refuseWaits(now) };
 
   constructor(options: SessionsOptions) {
     this.#options = options;
@@ -128,6 +134,7 @@ export class Sessions {
       },
       unsentBytes: (session) => this.#unsentBytes(session),
       accessOf: (session) => this.#sessions.get(session)?.access,
+      store: options.store,
       tellOfWaiters: (session) => options.store.tellOfWaiters(session),
       listen: (isWanted) =>
         options.store.watch(isWanted ? this.#onHappening : undefined, () => {
@@ -436,10 +443,21 @@ export class Sessions {
     for (const session of [...this.#sessions.values()]) {
       if (!this.staysToTheEnd(session)) session.listener?.drain?.(closesInMs);
     }
+    this.#refuseWaits(now);
+  }
+
+  /** Refuses the waits of some more sessions for a drain: there may be hundreds of thousands. */
+  #refuseWaits(now: number): void {
+    let refused = 0;
     this.store.drain(now, (id) => {
       const session = this.#sessions.get(id);
-      return session !== undefined && this.staysToTheEnd(session);
+      if (session !== undefined && this.staysToTheEnd(session)) return true;
+      if (refused >= REFUSED_PER_TURN || this.#drained.has(id)) return true;
+      this.#drained.add(id);
+      refused += this.store.countsOf(id).waits;
+      return false;
     });
+    if (refused >= REFUSED_PER_TURN) this.#options.timers.set(this.#nextRefusals, now);
   }
 
   /**
@@ -460,7 +478,8 @@ export class Sessions {
   hangUp(whom: "idle" | "connected" | "all"): number {
     const isUnconnected = (session?: Session) => session?.transport === "http" && session.graceMs > 0;
     // Before other sessions end: their locks would be granted to requests that are refused.
-    if (whom !== "idle") this.store.drain(this.clock.now(), (id) => !isUnconnected(this.#sessions.get(id)));
+    const stays = (id: SessionId) => !this.store.isShared && !isUnconnected(this.#sessions.get(id));
+    if (whom !== "idle") this.store.drain(this.clock.now(), stays);
     let remaining = 0;
     for (const session of [...this.#sessions.values()]) {
       const isToStay = this.staysToTheEnd(session);

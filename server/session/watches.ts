@@ -27,7 +27,7 @@
 import { assert } from "../base/assert.ts";
 import type { Task, Timers } from "../base/deadlines.ts";
 import type { YieldWish } from "../lock/commands.ts";
-import type { Happening, Refused, SessionId } from "../store/store.ts";
+import type { Happening, Refused, SessionId, Store } from "../store/store.ts";
 import type { Access } from "./access.ts";
 
 export interface WatchEvent {
@@ -73,6 +73,8 @@ export interface WatchesOptions {
   readonly accessOf: (session: SessionId) => Rights | undefined;
   /** Emits a `yield` for each lock of a session for which others wait, if its holder wants to know that. */
   readonly tellOfWaiters: (session: SessionId) => void;
+  /** Knows which locks a session has. */
+  readonly store: Pick<Store, "holdingOf" | "locksOf">;
   /** Called when the first watch begins and when the last one ends: describing events costs time. */
   readonly listen: (isWanted: boolean) => void;
 }
@@ -210,6 +212,8 @@ export class Watches {
     const { session, lock } = effect;
     const yields = this.#yields.get(session);
     if (!yields && !this.#isSlow(session)) return this.#options.tell(effect);
+    // It is told anew when it is back.
+    if (this.#options.unsentBytes(session) === Infinity) return;
     this.#yields.set(session, (yields ?? new Map<number, YieldWish>()).set(lock, effect));
     this.#nowMs = now;
     this.#catchUpLater(session);
@@ -401,7 +405,7 @@ export class Watches {
   /** Tells sessions that have caught up who waits for their locks, and that their watches missed events. */
   #resync(): void {
     this.#catchUpMs = Infinity;
-    const { tell } = this.#options;
+    const { tell, store } = this.#options;
     for (const session of this.#unaware) {
       if (!this.#hasCaughtUp(session)) continue;
       this.#unaware.delete(session);
@@ -409,10 +413,11 @@ export class Watches {
       if (this.#goesOnLater()) break;
     }
     for (const [session, yields] of this.#yields) {
+      this.#forgetEnded(session, yields);
       if (!this.#hasCaughtUp(session)) continue;
       for (const [lock, effect] of yields) {
         yields.delete(lock);
-        tell(effect);
+        if (store.holdingOf(session, lock)) tell(effect);
         if (this.#isSlow(session)) break;
       }
       if (yields.size === 0) this.#yields.delete(session);
@@ -430,6 +435,14 @@ export class Watches {
       tell({ type: "resync", session, watch: id, seq: ++watch.seq });
       if (this.#goesOnLater()) break;
     }
+  }
+
+  /** Drops the yields of locks that have ended, once these are most: no limit counts them. */
+  #forgetEnded(session: SessionId, yields: Map<number, YieldWish>): void {
+    const { store, unsentBytes } = this.#options;
+    if (unsentBytes(session) === Infinity) return void this.#yields.delete(session);
+    if (yields.size <= 2 * store.locksOf(session)) return;
+    for (const lock of yields.keys()) if (!store.holdingOf(session, lock)) yields.delete(lock);
   }
 
   /** Whether this turn has taken long: then {@link #resync} is due again. */

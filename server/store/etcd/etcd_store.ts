@@ -1986,7 +1986,8 @@ export class EtcdStore implements Store {
   }
 
   /** Returns whether there is time to look through the queue of a name now, and counts that. */
-  #mayScan({ waiting }: Resource): boolean {
+  #mayScan(resource: Resource): boolean {
+    const waiting = resource.waiting + resource.conversions.size;
     if (waiting <= SHORT_QUEUE_MAX) return true;
     if (this.#scanQuota.renewed) return false;
     void this.#scanQuota.use(waiting);
@@ -2199,10 +2200,10 @@ export class EtcdStore implements Store {
    * Refuses all waits, except those of sessions with a grace, which keep their places and can be resumed
    * elsewhere.
    */
-  drain(): void {
+  drain(_now?: number, stays?: (session: SessionId) => boolean): void {
     const message = "Cannot go on waiting: the daemon leaves service";
     for (const session of this.#sessions.all.values()) {
-      if (session.terms.graceMs > 0) continue;
+      if (session.terms.graceMs > 0 || stays?.(session.id)) continue;
       for (const reply of queuedConvertsOf(session)) this.#give(reply, refused(reply, "DRAINING", message));
       for (const request of session.requests.values()) {
         const { conversion, state, isLeaving, wanted } = request;

@@ -350,6 +350,40 @@ Deno.test("[P-53] a holder that does not read, or is away, hears later of a wait
   deepEqual(yields(), [first, y], "its connection may have been dead when it was told");
 });
 
+Deno.test("[P-53] [I-11] nothing is kept for a holder that does not read about locks that have ended", () => {
+  using bench = new SessionBench();
+  const ear = new Ear();
+  const [holder, waiter] = [bench.open(ear), bench.open(new Ear())];
+  ear.unsentBytes = 1_000_000;
+  for (let id = 1; id <= 10; id++) {
+    holder.do({ id: 2 * id, op: "acquire", names: [`x${id}`], mode: "EX", yield: true });
+    bench.acquire(waiter, id, { name: `x${id}` });
+    if (id < 10) holder.do({ id: 2 * id + 1, op: "release", lock: 2 * id });
+  }
+  const { store } = bench;
+  const holdingOf = store.holdingOf.bind(store);
+  bench.pass(CATCH_UP_INTERVAL_MS);
+  // Whatever is still kept would be told.
+  store.holdingOf = (session) => holdingOf(session, 20);
+  ear.effects.length = ear.unsentBytes = 0;
+  bench.pass(CATCH_UP_INTERVAL_MS);
+  deepEqual(ear.effects.map((effect) => effect.type === "yield" && effect.name), ["x10"]);
+});
+
+Deno.test("[P-51] [P-86] a drain refuses thousands of waits in several turns", () => {
+  using bench = new SessionBench();
+  bench.acquire(bench.open(new Ear()), 1);
+  for (const waiter of Array.from({ length: 3 }, () => bench.open(new Ear()))) bench.acquire(waiter, 1);
+  const { store } = bench;
+  const countsOf = store.countsOf.bind(store);
+  store.countsOf = (session) => ({ locks: 0, waits: 10_000 * countsOf(session).waits });
+  bench.sessions.drain(30_000);
+  for (const left of [2, 1, 0]) {
+    equal(store.waiterCount, left);
+    bench.pass(0);
+  }
+});
+
 Deno.test("[P-53] a holder that is back hears once of a wait for each of its locks, however many these are", () => {
   using bench = new SessionBench();
   const ear = new Ear();

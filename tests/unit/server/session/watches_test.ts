@@ -39,6 +39,7 @@ class Bench {
       unsentBytes: (session) => this.unsent.get(session) ?? 0,
       accessOf: (session) => this.accesses.get(session) ?? OPEN_ACCESS,
       tellOfWaiters: () => {},
+      store: { holdingOf: () => undefined, locksOf: () => 0 },
       listen: (isWanted) => this.listens.push(isWanted),
     });
   }

@@ -762,6 +762,31 @@ Deno.test("[P-86] EtcdStore looks through few long queues before the sockets hav
   equal(store.waiterCount, 0);
 });
 
+Deno.test("[P-86] EtcdStore looks through few long lines of conversions before the sockets have a turn", async () => {
+  await using stage = new FakeEtcdStage({ daemons: 1 });
+  const reader = { names: ["x"], mode: "CR", waitMs: 0 } as const;
+  const { store, session } = askMany(stage, [{ ...reader, mode: "CW" }, ...Array(400).fill(reader)]);
+  await stage.settle();
+  for (let lock = 2; lock < 402; lock++) {
+    store.convert({ session, request: 1_000 + lock, lock, mode: "PR", waitMs: Infinity });
+  }
+  await stage.settle();
+  stage.etcd.isHeldBack = true;
+  for (let request = 2_000; request < 2_200; request++) {
+    store.acquire({ session, request, names: ["x"], mode: "NL", waitMs: 0 }, 0);
+  }
+  await store.settled();
+  const look = holdSocketsUp(stage);
+  const looks = await countCalls(Resource.prototype, "countOf", async () => {
+    stage.etcd.isHeldBack = false;
+    stage.etcd.tell();
+    await breathe();
+  });
+  look();
+  await stage.settle();
+  ok(looks < 100 * 400, `${looks} looks at conversions`);
+});
+
 Deno.test("[P-27] EtcdStore sends no acquire that was cancelled while it waited for its turn", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
   await playOnStores(stage, "a 1 EX -> +a1");
