@@ -211,8 +211,6 @@ export class NativeConversation implements Conversation, SessionListener {
     if (isAsked) return;
     this.#endResuming();
     this.#refuseResume(id);
-    // Another daemon may have it, or may take it over.
-    if (sessions.isLeaving) this.#wire.close(CLOSE.goingAway);
   }
 
   /**
@@ -220,13 +218,13 @@ export class NativeConversation implements Conversation, SessionListener {
    * guessing reveals nothing.
    */
   #refuseResume(id: number): void {
-    const [code, fault] = this.#options.sessions.isLeaving
-      ? ["DRAINING", "the daemon leaves service"] as const
-      : [
-        "SESSION_GONE",
-        "this daemon does not know it (is it over, or in another directory or cluster?)",
-      ] as const;
+    const { isLeaving } = this.#options.sessions;
+    const [code, fault] = isLeaving ? ["DRAINING", "the daemon leaves service"] as const : [
+      "SESSION_GONE",
+      "this daemon does not know it (is it over, or in another directory or cluster?)",
+    ] as const;
     this.#refuse(id, code, `Cannot resume the session: ${fault}`);
+    if (isLeaving) this.#wire.close(CLOSE.goingAway);
   }
 
   #resumed(id: number, session: Session): void {

@@ -108,6 +108,8 @@ export class Sessions {
   #drainEndsMs: number | undefined;
   /** Whether no other daemon will follow, as far as is known. */
   #isFinal = false;
+  /** Whether the daemon stops, and has left its sessions to the next one. */
+  #hasHungUp = false;
   /** The time of the current command: all its effects happen at that time. */
   #commandMs: number | undefined;
   /** Ends the sessions whose access has expired. */
@@ -161,9 +163,9 @@ export class Sessions {
     return this.#drainEndsMs !== undefined;
   }
 
-  /** Whether the daemon leaves service, and its sessions can be resumed at other daemons. */
+  /** Whether the daemon leaves service, so that a session which is not here may go on at another one. */
   get isLeaving(): boolean {
-    return this.draining && this.store.isShared === true;
+    return this.#hasHungUp || (this.draining && this.store.isShared === true);
   }
 
   /** Begins a command, and returns its time. */
@@ -480,6 +482,7 @@ export class Sessions {
     // Before other sessions end: their locks would be granted to requests that are refused.
     const stays = (id: SessionId) => !this.store.isShared && !isUnconnected(this.#sessions.get(id));
     if (whom !== "idle") this.store.drain(this.clock.now(), stays);
+    this.#hasHungUp ||= whom !== "idle";
     let remaining = 0;
     for (const session of [...this.#sessions.values()]) {
       const isToStay = this.staysToTheEnd(session);
@@ -838,7 +841,7 @@ export function adoptSession(
 ): boolean {
   const { store } = sessions;
   const id = session as SessionId;
-  if (sessions.isLeaving || !store.adoptSession || sessions.find(id)) return false;
+  if ((sessions.isLeaving && store.isShared) || !store.adoptSession || sessions.find(id)) return false;
   const isProven = (digest: string, subject: string) =>
     (isKnown || isDigestOf(digest, text)) && subject === access.subject;
   store.adoptSession(id, { attempt, isProven, isWanted, account: access.account }, (adopted) => {

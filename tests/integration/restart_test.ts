@@ -14,7 +14,7 @@ import {
 import { eventually, within } from "../support/eventually.ts";
 import { checkHistory, type History } from "../support/history.ts";
 import { oneOf, type Random, randomFrom } from "../support/random.ts";
-import { connectRaw } from "../support/raw_peer.ts";
+import { connectRaw, TRANSPORTS } from "../support/raw_peer.ts";
 import { type RestGrant, RestPeer } from "../support/rest_peer.ts";
 
 /** How often a daemon is restarted: RESTARTS=3000 takes an hour. */
@@ -602,3 +602,27 @@ Deno.test("[I-18] a daemon that stops keeps its address while it waits for its c
   await slow.closeWrite();
   await stopped;
 });
+
+for (const transport of TRANSPORTS) {
+  for (const how of ["stop", "drain"] as const) {
+    Deno.test(`[P-15] [I-18] a resume during the ${how} of a daemon is left to the next one: ${transport}`, async () => {
+      using directory = temporaryDirectory();
+      await using daemon = await startDaemon(directory.path);
+      const hello = { op: "hello", version: 1 };
+      await using holder = await connectRaw(daemon, transport, { hello: false });
+      const { session, secret } = await holder.ask({ ...hello, id: 1, grace: 60_000 });
+      const { token } = await holder.ask({ id: 2, op: "acquire", name: "job" });
+      await using late = await connectRaw(daemon, transport, { hello: false });
+      await late.ask({ id: 1, op: "ping" });
+      const stopped = daemon.daemon[how]();
+      equal(await holder.hear(), undefined);
+      const resume = { ...hello, resume: { session, secret } };
+      equal((await late.ask({ ...resume, id: 3 })).error?.code, "DRAINING");
+      equal(await late.hear(), undefined);
+      await stopped;
+      await using next = await startDaemon(directory.path);
+      await using back = await connectRaw(next, transport, { hello: false });
+      equal((await back.ask({ ...resume, id: 4 })).locks[0].token, token);
+    });
+  }
+}
