@@ -261,12 +261,21 @@ function takeTurn<G extends { readonly size: number }, T>(
  * deleted keys before it finds the first one.
  */
 export class OrderedMap<K, V> extends Map<K, V> {
-  readonly #keys = this.keys();
+  #keys: Iterator<K> | undefined;
   #first: K | undefined;
+  #deleted = 0;
 
   /** Its oldest key; it must have one. */
   get firstKey(): K {
-    while (!this.has(this.#first as K) && this.size > 0) this.#first = this.#keys.next().value;
+    while (!this.has(this.#first as K) && this.size > 0) {
+      this.#first = (this.#keys ??= this.keys()).next().value;
+    }
     return this.#first as K;
+  }
+
+  override delete(key: K): boolean {
+    // In V8 an iterator that stands still keeps every table that its map has had since.
+    if (++this.#deleted > this.size) [this.#keys, this.#deleted] = [undefined, 0];
+    return super.delete(key);
   }
 }

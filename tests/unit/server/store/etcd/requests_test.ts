@@ -143,3 +143,23 @@ Deno.test("[P-86] SendOrder looks at each of many a few times, not once for each
   for (const sending of all) order.leave(sending);
   ok(looks < 10 * all.length, `${looks}`);
 });
+
+Deno.test("[P-86] SendOrder keeps nothing of those that have left, though a name is never without one", async () => {
+  // In a process of its own, which can collect its garbage.
+  const program = `
+    import { SendOrder } from "${import.meta.resolve("../../../../../server/store/etcd/requests.ts")}";
+    const order = new SendOrder();
+    const used = () => (gc(), gc(), Deno.memoryUsage().heapUsed);
+    for (const _ of [1, 2]) order.enter({ names: ["x"], mode: "EX" });
+    const before = used();
+    for (let count = 0; count < 200_000; count++) {
+      const sending = { names: ["x"], mode: "EX" };
+      order.join(sending);
+      order.leave(sending);
+    }
+    console.log(String(used() - before), order);`;
+  const args = ["eval", "--quiet", "--v8-flags=--expose-gc", program];
+  const { stdout, stderr } = await new Deno.Command(Deno.execPath(), { args, stdin: "null" }).output();
+  const bytes = new TextDecoder().decode(stdout);
+  ok(parseInt(bytes) < 1_000_000, `kept: ${bytes}${new TextDecoder().decode(stderr)}`);
+});
