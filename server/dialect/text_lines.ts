@@ -62,6 +62,7 @@ interface Held {
 }
 
 interface Asked {
+  readonly verb: Verb;
   readonly nonce: string;
   readonly lock: string;
   /** The fence, which is repeated when the lock is renewed. */
@@ -77,6 +78,10 @@ export class TextConversation implements Conversation, SessionListener {
   readonly #held = new Map<string, Held>();
   /** Waiting names, with the ids of their acquires. */
   readonly #waits = new Map<string, number>();
+  /** Set while a command waits for the answer to a TRY of its lock: no further one is read until then. */
+  #behind:
+    | (PromiseWithResolvers<void> & { readonly request: number; readonly command: TextCommand })
+    | undefined;
   /** The access from an AUTH. */
   #access: Access | undefined;
   #session: Session | undefined;
@@ -99,7 +104,7 @@ export class TextConversation implements Conversation, SessionListener {
   }
 
   get backlog(): Promise<void> | undefined {
-    return this.#session?.backlog;
+    return this.#behind?.promise ?? this.#session?.backlog;
   }
 
   receive(line: string): void {
@@ -142,6 +147,7 @@ export class TextConversation implements Conversation, SessionListener {
   ended(): void {
     this.#session?.end();
     this.#session = undefined;
+    this.#behind?.resolve();
   }
 
   hear(effect: Effect): void {
@@ -151,6 +157,13 @@ export class TextConversation implements Conversation, SessionListener {
     if (line === undefined || !("request" in effect)) return;
     this.#asked.delete(effect.request);
     this.#wire.send(line);
+    const behind = this.#behind;
+    if (behind?.request !== effect.request) return;
+    // In a turn of its own, since the store must not be called back now.
+    void this.#wire.answer(() => {
+      this.#behind = undefined;
+      if (this.#session) this.#carryOut(this.#session, behind.command);
+    }).then(behind.resolve);
   }
 
   hangUp(): void {
@@ -217,7 +230,12 @@ export class TextConversation implements Conversation, SessionListener {
 
   #acquire(session: Session, command: TextCommand): void {
     const { verb, nonce, lock, timeoutMs: ttl } = command;
-    if (this.#waits.has(lock)) {
+    const request = this.#waits.get(lock);
+    if (request !== undefined && this.#asked.get(request)?.verb === "TRY") {
+      this.#behind = { ...Promise.withResolvers<void>(), request, command };
+      return;
+    }
+    if (request !== undefined) {
       const message = `Cannot wait for ${lock}: the connection does so already`;
       return this.#wire.send(
         verb === "TRY" ? `NO ${nonce}` : errorLine(nonce, { code: "DEADLOCK", message }),
@@ -260,8 +278,8 @@ export class TextConversation implements Conversation, SessionListener {
   }
 
   /** Assigns an id to a command, and registers it for the effect that answers it. */
-  #ask({ nonce, lock }: TextCommand, fence: number = UNKNOWN_FENCE): number {
-    this.#asked.set(++this.#lastId, { nonce, lock, fence });
+  #ask({ verb, nonce, lock }: TextCommand, fence: number = UNKNOWN_FENCE): number {
+    this.#asked.set(++this.#lastId, { verb, nonce, lock, fence });
     return this.#lastId;
   }
 

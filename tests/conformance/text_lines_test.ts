@@ -1,6 +1,6 @@
 // The rules of docs/dialects.md section 1, over real sockets against a real daemon.
-import { match } from "node:assert/strict";
-import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
+import { deepEqual, match } from "node:assert/strict";
+import { startDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 import { input, overTcp } from "../support/hostile_input.ts";
 import { randomFrom } from "../support/random.ts";
@@ -23,6 +23,23 @@ Deno.test("[T-11] IS tells the fence of a lock that another daemon of the direct
     return line === `LOCK n ${fence}`;
   });
 });
+
+for (const store of ["a directory", "etcd"]) {
+  Deno.test(`[T-8] [T-15] an ON or TRY right behind a TRY of its lock is no second wait (${store})`, async () => {
+    using directory = temporaryDirectory();
+    await using daemon = await (store === "etcd" ? startOnEtcd({}) : startDaemon(directory.path));
+    using one = new LinePeer(await Deno.connect({ port: daemon.tcpPort }));
+    using two = new LinePeer(await Deno.connect({ port: daemon.tcpPort }));
+    await one.say(one.encode("TRY a 60000 n1\nTRY a 60000 n2\nON a 60000 n3"), "whole");
+    const lines = [await one.hear(), await one.hear(), await one.hear()];
+    const fence = lines[0]?.split(" ")[2];
+    deepEqual(lines, ["n1", "n2", "n3"].map((nonce) => `GIVE ${nonce} ${fence}`));
+    await two.say(two.encode("TRY a 60000 n1\nON a 60000 n2\nIS a n3"), "whole");
+    deepEqual([await two.hear(), await two.hear()], ["NO n1", `LOCK n3 ${fence}`]);
+    await one.say(one.encode("OFF a n4"), "whole");
+    match(await two.hear() ?? "", /^GIVE n2 \d+$/);
+  });
+}
 
 /** Lines that would do something. None of them is about `mine`, but an IS. */
 const LINES = [
