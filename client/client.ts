@@ -342,9 +342,9 @@ export class Client extends Requester implements AsyncDisposable {
     return this.#failover.hello.session;
   }
 
-  /** @internal Lets another process resume the session; undefined without a grace. */
-  get identity(): Resume | undefined {
-    return this.#failover.current?.identity;
+  /** @internal Lets another process resume the session of a lock; undefined without a grace. */
+  identityOf({ session }: Lock): Resume | undefined {
+    return this.#failover.sessions.find(({ hello }) => hello.session === session)?.identity;
   }
 
   /**

@@ -278,7 +278,7 @@ export class Failover implements SessionEvents {
   onDraining(session: Session, closesInMs: number): void {
     const entry = this.#entries.get(session);
     if (entry === undefined || this.#end !== undefined) return;
-    this.status.tell({ type: "draining", server: shownAddress(entry.address), closesInMs });
+    this.status.tell({ type: "draining", ...placeOf(entry), closesInMs });
     if (entry === this.#current && this.#options.reconnect) this.#leave(entry);
   }
 
@@ -581,15 +581,14 @@ export class Failover implements SessionEvents {
   }
 
   #tellConnected(entry: Entry, resumed: boolean): void {
-    const { session, session: { hello }, address } = entry;
-    if (entry === this.#current) this.#last = session;
-    this.status.tell({ type: "connected", server: shownAddress(address), session: hello.session, resumed });
+    if (entry === this.#current) this.#last = entry.session;
+    this.status.tell({ type: "connected", ...placeOf(entry), resumed });
   }
 
-  #tellDisconnected({ address, sinceMs }: Entry, error: ConnectionError, resumable: boolean): void {
+  #tellDisconnected(entry: Entry, error: ConnectionError, resumable: boolean): void {
     // Short-lived connections are opened again with backoff, like failed ones.
-    this.#rounds = this.clock.now() - sinceMs >= BACKOFF_MS_MAX ? 0 : this.#rounds + 1;
-    this.status.tell({ type: "disconnected", server: shownAddress(address), error, resumable });
+    this.#rounds = this.clock.now() - entry.sinceMs >= BACKOFF_MS_MAX ? 0 : this.#rounds + 1;
+    this.status.tell({ type: "disconnected", ...placeOf(entry), error, resumable });
   }
 
   /** Returns why there is no session. Call it where the stack has the caller of the client. */
@@ -634,6 +633,11 @@ export async function pause(clock: Clock, ms: number, signal: AbortSignal | unde
     const cancel = clock.after(ms, end);
     const unlisten = onAbort(signal, end);
   });
+}
+
+/** Returns what status events say about a session. */
+function placeOf({ address, session }: Entry): { readonly server: string; readonly session: string } {
+  return { server: shownAddress(address), session: session.hello.session };
 }
 
 /** Formats an address for people and logs: without its query, which may hold secrets. */

@@ -90,9 +90,10 @@ export class Lease {
     return 0;
   }
 
-  /** The duration that each renewal gives, in milliseconds; undefined when the program renews. */
+  /** The least duration that a renewal gives, in milliseconds; undefined when the program renews. */
   get renewedLifeMs(): number | undefined {
-    return this.#options.renews ? this.#life?.lifeMs : undefined;
+    const lifeMs = Math.min(this.#life?.lifeMs ?? Infinity, ...[...this.#asked].map((one) => one.lifeMs));
+    return this.#options.renews && lifeMs < Infinity ? lifeMs : undefined;
   }
 
   /** Whether a renewal is due, or on its way. */
@@ -107,6 +108,8 @@ export class Lease {
     if (this.#life !== undefined && confirmedMs > this.#life.sinceMs) {
       this.#live(confirmedMs, this.#life.lifeMs);
     }
+    // Whichever of the two the server carries out last, it counts from then.
+    for (const asked of this.#asked) asked.sinceMs = Math.max(asked.sinceMs, confirmedMs);
   }
 
   /** Records that a renewal is sent now. Returns the requested lease, if its duration is new. */
@@ -121,12 +124,13 @@ export class Lease {
 
   /** Records that the renewal sent at `sentMs` succeeded; `leftMs` is what the server said is left. */
   renewed(sentMs: number, asked?: AskedLife, leftMs: number = Infinity): void {
+    this.look();
     if (asked !== undefined) this.#asked.delete(asked);
     this.#cause = undefined;
     const lifeMs = asked?.lifeMs ?? this.#life?.lifeMs;
     // A renewal that was repeated over another connection may be older than the last successful one.
     const isNews = asked !== undefined || sentMs >= (this.#life?.sinceMs ?? sentMs);
-    if (lifeMs !== undefined && isNews) this.#live(sentMs, lifeMs);
+    if (lifeMs !== undefined && isNews) this.#live(Math.max(sentMs, asked?.sinceMs ?? sentMs), lifeMs);
     const hold = this.#hold;
     // `leftMs` counts from some moment since `sentMs`. Within those bounds the known end stays.
     if (leftMs < Infinity) this.#provenMs = Math.max(this.#provenMs, sentMs + leftMs);
@@ -140,6 +144,7 @@ export class Lease {
 
   /** Records that a renewal failed. */
   notRenewed(cause: unknown, asked?: AskedLife): void {
+    this.look();
     if (asked !== undefined) this.#asked.delete(asked);
     const isUnsure = cause instanceof LockError && ["STORE_UNAVAILABLE", "CANCELLED"].includes(cause.code);
     const { sinceMs = Infinity, lifeMs = Infinity } = this.#life ?? {};

@@ -153,6 +153,8 @@ export interface Lock extends AsyncDisposable {
   readonly guarantee: Guarantee;
   /** The id of the lock within its session. */
   readonly id: number;
+  /** The id of its session. After a drain that is not `client.session`, which is that for new requests. */
+  readonly session: string;
   /**
    * True until the release of the lock is requested, or the lock is lost, by the clock at this moment: see
    * {@link signal}.
@@ -254,6 +256,7 @@ export interface Lock extends AsyncDisposable {
 
 /** What locks need of their session. */
 export interface LockSession {
+  readonly hello: Pick<HelloAnswer, "session">;
   readonly clock: Clock;
   readonly requests: Requests;
   readonly isConnected: boolean;
@@ -349,6 +352,10 @@ class SessionLock implements Lock {
   /** Keeps frameworks that wrap plain objects in proxies, as Vue does, from doing so. */
   get [Symbol.toStringTag](): string {
     return "Lock";
+  }
+
+  get session(): string {
+    return this.#session.hello.session;
   }
 
   get mode(): Mode {
@@ -613,7 +620,10 @@ class SessionLock implements Lock {
 
   async #renew(ttl: number | undefined): Promise<void> {
     const sentMs = this.#session.clock.now();
+    const { renewedLifeMs } = this.#lease;
     const asked = this.#lease.renewing(ttl);
+    // The program may be busy when the answer comes.
+    if (this.#lease.renewedLifeMs !== renewedLifeMs) this.confide();
     try {
       await this.#ask("renew", { ttl }, ({ expires, expiresIn }) => {
         if (!this.#held) return;

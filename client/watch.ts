@@ -58,6 +58,8 @@ export interface ConnectedEvent {
 export interface DisconnectedEvent {
   readonly type: "disconnected";
   readonly server: string;
+  /** Id of the session. */
+  readonly session: string;
   readonly error: ConnectionError;
   /** True: the session lives on for its grace, and is being resumed. False: its locks are lost. */
   readonly resumable: boolean;
@@ -75,6 +77,8 @@ export interface RetryingEvent {
 export interface DrainingEvent {
   readonly type: "draining";
   readonly server: string;
+  /** Id of the session. */
+  readonly session: string;
   /** Milliseconds after which the server ends at the latest. */
   readonly closesInMs: number;
 }

@@ -347,7 +347,7 @@ async function convertBreaking(client: Client, lock: Lock, waitMs: number): Prom
   try {
     for (let lookMs = LOOK_MS_MIN; !isDone; lookMs = Math.min(2 * lookMs, LOOK_MS_MAX)) {
       const { held } = await client.who(lock.name);
-      const others = held.filter(({ session, request }) => session !== client.session || request !== lock.id);
+      const others = held.filter(({ session, request }) => session !== lock.session || request !== lock.id);
       // Tokens of locks in NL are harmless here: a break skips these locks.
       for (const token of new Set(others.map(({ token }) => token))) {
         if (token !== undefined) await breakToken(client, lock.name, token);

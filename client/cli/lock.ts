@@ -201,9 +201,9 @@ async function runHolding(run: HeldRun): Promise<number | undefined> {
     return undefined;
   }
   // One for each lock, so that what runs under several is found by all of them.
-  const family = `DISTRILOCK_IN_${Buffer.from(client.session).toString("hex")}`;
+  const family = `DISTRILOCK_IN_${Buffer.from(lock.session).toString("hex")}`;
   const mark = `${family}=1`;
-  const environment = { ...servers.environment, ...environmentOf(client, lock), [family]: "1" };
+  const environment = { ...servers.environment, ...environmentOf(lock), [family]: "1" };
   const start = () => {
     const child = new Child(command, { environment, mark, ignored: signals.ignored });
     signals.passTo(child);
@@ -412,12 +412,12 @@ function isCertainEnough(
 }
 
 /** Returns the variables that describe the lock to the command; undefined removes that of an outer lock. */
-function environmentOf(client: Client, lock: Lock): Record<string, string | undefined> {
+function environmentOf(lock: Lock): Record<string, string | undefined> {
   return {
     DISTRILOCK_NAME: lock.names.join(" "),
     DISTRILOCK_TOKEN: lock.names.map((name) => lock.tokens.get(name)).join(" "),
     DISTRILOCK_MODE: lock.mode,
-    DISTRILOCK_SESSION: client.session,
+    DISTRILOCK_SESSION: lock.session,
     DISTRILOCK_SLOT: lock.slot === undefined ? undefined : [...lock.slots.keys()].join(" "),
     DISTRILOCK_EXPIRES: lock.expires?.toString(),
   };
@@ -495,6 +495,8 @@ async function followConnection(
   // Of the present connection, which may say so before it is reported.
   let isDraining = false;
   for await (const event of status) {
+    // After a drain the client has a second session, which holds nothing.
+    if ("session" in event && event.session !== lock.session) continue;
     if (event.type === "disconnected" && event.resumable) {
       isDraining = false;
       tell(`lost the connection to ${event.server}, trying to come back`);

@@ -108,6 +108,8 @@ export class Sessions {
   #drainEndsMs: number | undefined;
   /** Whether no other daemon will follow, as far as is known. */
   #isFinal = false;
+  /** Sessions that came from another daemon during a drain: that one may be back, and continue them. */
+  readonly #guests = new WeakSet<Session>();
   /** Whether the daemon stops, and has left its sessions to the next one. */
   #hasHungUp = false;
   /** The time of the current command: all its effects happen at that time. */
@@ -315,6 +317,7 @@ export class Sessions {
   admit(session: Session, { lost, kept }: Pick<Adopted, "lost" | "kept">): void {
     this.counts.resumed++;
     this.#sessions.set(session.id, session);
+    if (this.draining && session.transport !== "http") this.#guests.add(session);
     this.#checkSoon(session.access);
     this.kept.forgetSession(session.id);
     for (const loss of lost) this.#remember(session, loss);
@@ -467,9 +470,10 @@ export class Sessions {
    * and may lock and wait until then. If it were told, it would open a second session for new requests, and
    * deadlocks between the two are not found.
    */
-  staysToTheEnd({ graceMs }: Session): boolean {
+  staysToTheEnd(session: Session): boolean {
     const { isShared, savesSessions } = this.store;
-    return graceMs > 0 && (isShared === true || (savesSessions === true && !this.#isFinal));
+    const hasNext = !this.#isFinal || this.#guests.has(session);
+    return session.graceMs > 0 && (isShared === true || (savesSessions === true && hasNext));
   }
 
   /**

@@ -306,3 +306,21 @@ Deno.test("a --key-file that is no file, as /dev/null or /dev/stdin, is neither 
     deepEqual([Deno.lstatSync(link).isSymlink, Deno.lstatSync(pipe).isFifo], [true, true]);
     await run(url, "lock deploy other -n -- true", 0);
   }));
+
+Deno.test("acquire writes the key of its lock, though its daemon begins to drain at the grant", async () => {
+  await scene(async (daemon, keyFile, directory) => {
+    await using other = await startDaemon(directory);
+    await using holder = await connectRaw(daemon, "tcp");
+    await holder.ask({ id: 2, op: "acquire", name: "deploy" });
+    const servers = `${daemon.url},${other.url}`;
+    const acquired = run(servers, `acquire deploy --ttl 60s --key-file ${keyFile}`, 0);
+    await eventually(
+      "it waits",
+      async () => (await holder.ask({ id: 3, op: "who", name: "deploy" })).waitingCount === 1,
+    );
+    await holder.say('{"id":4,"op":"release","lock":2}\n{"id":5,"op":"drain"}');
+    await acquired;
+    await run(servers, `release --key-file ${keyFile}`, 0);
+    await run(servers, "lock -n deploy -- true", 0);
+  });
+});

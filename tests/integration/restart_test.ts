@@ -1,5 +1,6 @@
 // Daemons of a directory that are restarted and killed: sessions with a grace lose no lock, and no wait.
 import { deepEqual, equal, notEqual, ok, rejects, throws } from "node:assert/strict";
+import { existsSync } from "node:fs";
 import { type Client, connect, type Mode } from "../../client/mod.ts";
 import type { HeldLock } from "../../client/protocol/messages.ts";
 import { runCommand, startCommand } from "../support/command.ts";
@@ -626,3 +627,45 @@ for (const transport of TRANSPORTS) {
     });
   }
 }
+
+Deno.test("[P-51] [I-18] a session that comes to a draining daemon while its own restarts is left to that one", async () => {
+  using directory = temporaryDirectory();
+  await using leaving = await startDaemon(directory.path);
+  await using home = await startDaemon(directory.path);
+  const hello = { op: "hello", version: 1 };
+  await using first = await connectRaw(home, "tcp", { hello: false });
+  const { session, secret } = await first.ask({ ...hello, id: 1, grace: 60_000 });
+  await first.ask({ id: 2, op: "acquire", name: "job" });
+  await using holder = await connectRaw(leaving, "tcp");
+  await holder.ask({ id: 2, op: "acquire", name: "other" });
+  await holder.ask({ id: 3, op: "drain" });
+  await home.daemon.stop();
+  await using guest = await connectRaw(leaving, "tcp", { hello: false });
+  equal((await guest.ask({ ...hello, id: 3, resume: { session, secret } })).locks.length, 1);
+  holder.end();
+  equal(await guest.hear(), undefined, "it is not told to end its work, and not waited for");
+  await leaving.daemon.stopped;
+  await using next = await startDaemon(directory.path);
+  await using back = await connectRaw(next, "tcp", { hello: false });
+  equal((await back.ask({ ...hello, id: 4, resume: { session, secret } })).locks.length, 1);
+});
+
+Deno.test("[I-18] a job is not ended for the drain of a daemon at which it holds nothing", async () => {
+  using directory = temporaryDirectory();
+  await using home = await startDaemon(directory.path, ["--drain-timeout", "60s"]);
+  await using other = await startDaemon(directory.path, ["--drain-timeout", "1s"]);
+  const path = `${directory.path}/../end-${crypto.randomUUID()}`;
+  const script = `touch ${path}; while [ -e ${path} ]; do sleep 0.05; done`;
+  await using job = startCommand(`${home.url},${other.url}`, ["lock", "job", "--", "sh", "-c", script]);
+  await eventually("the job runs", () => existsSync(path));
+  await using admin = await connect(other.url, { reconnect: false });
+  void home.daemon.drain(true);
+  await eventually(
+    "it has a second session",
+    async () => (await Array.fromAsync(admin.administrator.sessions())).length === 2,
+  );
+  await other.daemon.drain(true);
+  Deno.removeSync(path);
+  equal((await job.status).code, 0, job.errors);
+  ok(job.errors.includes(home.url) && !job.errors.includes(other.url), job.errors);
+});

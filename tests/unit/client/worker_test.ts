@@ -110,6 +110,21 @@ Deno.test("A lock and a session that a worker renews live through a stalled clie
   equal(stage.workerClock.alarms, 0);
 });
 
+for (const [ttl, next] of [[1_000, 1_000], [1_000, 2_000], [40_000, 1_000]] as const) {
+  Deno.test(`A client that stalls before it hears of a new ttl keeps its lock, for that ttl: ${ttl} to ${next}`, async () => {
+    const stage = new Stage();
+    const client = await stage.connect();
+    const lock = await grantedLock({ client, network: stage.network }, "a", { ttl });
+    const renewed = lock.renew(next);
+    stage.isStalled = true;
+    await stage.fly(5_000);
+    ok(lock.held && lock.remaining() < next, `${lock.remaining()}`);
+    stage.wake();
+    await renewed;
+    ok(lock.remaining() > next / 2 && lock.remaining() < next, `${lock.remaining()}`);
+  });
+}
+
 Deno.test("A lock that is granted to a stalled client is kept, also when its wait has lived through a resume", async () => {
   const stage = new Stage();
   const client = await stage.connect({ grace: 10_000, reconnect: true });
