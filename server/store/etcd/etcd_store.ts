@@ -91,16 +91,7 @@ import {
   type StoreEffect,
 } from "../store.ts";
 import { BackgroundWork, batched, CallLimiter, type CallPriority, Quota } from "./background.ts";
-import {
-  type EtcdCalls,
-  EtcdFault,
-  get,
-  type Outcome,
-  put,
-  remove,
-  type Transaction,
-  unchanged,
-} from "./calls.ts";
+import { type EtcdCalls, EtcdFault, get, type Outcome, put, remove, unchanged } from "./calls.ts";
 import {
   type BlockValue,
   grantedValue,
@@ -637,6 +628,7 @@ export class EtcdStore implements Store {
       this.#give(reply, { type: "released-all", session, request, locks: count });
     };
     const released = this.#work.run(release());
+    this.#countUntil(reply, released);
     for (const lock of held) lock.releasedWithAll = released;
   }
 
@@ -744,7 +736,7 @@ export class EtcdStore implements Store {
       const was = await this.#cancel(this.#sessions.all.get(session), target);
       this.#give(reply, { type: "cancelled", session, request, target, was });
     };
-    void this.#work.run(cancel());
+    this.#countUntil(reply, this.#work.run(cancel()));
   }
 
   async #cancel(session: EtcdSession | undefined, target: number): Promise<"waiting" | "held" | "ended"> {
@@ -787,11 +779,10 @@ export class EtcdStore implements Store {
     const reply = this.#owe(command, `break ${name}`);
     const tried: TriedBreaks = new Map();
     const isWanted = () => !reply.isGiven && !reply.asker?.isSilent && !this.#work.isClosed;
-    const send = (plan: Transaction) => this.#sessions.transactIf(isWanted, plan, reply.asker?.caller);
     const breakLocks = async () => {
       for (let attempt = 0; isWanted(); attempt++) {
         try {
-          const effect = await this.#break(command, { note, tried, send, caller: reply.asker?.caller });
+          const effect = await this.#break(command, { note, tried, isWanted, caller: reply.asker?.caller });
           if (effect) return this.#give(reply, effect);
         } catch (error) {
           if (!(error instanceof EtcdFault)) throw error;
@@ -800,21 +791,23 @@ export class EtcdStore implements Store {
         }
       }
     };
-    void this.#work.run(breakLocks());
+    this.#countUntil(reply, this.#work.run(breakLocks()));
   }
 
   /** Undefined: a lock has changed meanwhile, so the name has to be checked again. */
-  async #break(command: Break, { note, tried, send, caller }: {
+  async #break(command: Break, { note, tried, isWanted, caller }: {
     readonly note: NoteValue;
     readonly caller: CallPriority | undefined;
     readonly tried: TriedBreaks;
-    readonly send: (plan: Transaction) => Promise<Outcome | undefined>;
+    readonly isWanted: () => boolean;
   }): Promise<Effect | undefined> {
     const { session, request, name, token } = command;
     await this.#catchUp();
     // Thousands of breaks may have waited for the same write, and their name may have thousands of holders.
-    const scan = () => Promise.resolve(toBreak(this.#mirror.resources, name, token));
-    const { meant, other } = await this.#breakTurns.run(scan, caller);
+    const scan = () => Promise.resolve(isWanted() && toBreak(this.#mirror.resources, name, token));
+    const found = await this.#breakTurns.run(scan, caller);
+    if (!found) return undefined;
+    const { meant, other } = found;
     for (const place of meant) {
       const { request: { session: { id }, places }, mode } = place;
       const { paths, slots } = place.request.wanted;
@@ -828,7 +821,7 @@ export class EtcdStore implements Store {
       const names = created.map(({ name }) => name);
       const lease = this.#mirror.sessions.get(id)?.lease ?? 0;
       const plan = this.#transactions.break({ key, mode, names, paths, places: created }, lease, note);
-      if (!(await send(plan))?.succeeded) return undefined;
+      if (!(await this.#sessions.transactIf(isWanted, plan, caller))?.succeeded) return undefined;
       attempt.isDone = true;
     }
     if (meant.length > 0) await this.#catchUp();
@@ -858,7 +851,7 @@ export class EtcdStore implements Store {
     };
     const known = this.#find(command.session, id);
     const isIdle = known?.state === "held" && !known.isLeaving &&
-      ![...known.session.unanswered].some((earlier) => "lock" in earlier && earlier.lock === id);
+      ![...known.session.unanswered].some((one) => "lock" in one && one.lock === id && !one.isGiven);
     if (isIdle && known.mode === mode && !refusalFor(known)) {
       // It may have been sent again, since its answer was lost: a cancel that follows finds it done.
       return this.#giveConverted(known, this.#owe(command, `convert ${id}`));
@@ -1171,7 +1164,7 @@ export class EtcdStore implements Store {
     const what = `${verb} ${lock ? withoutSlot(lock.place.name) : command.lock}`;
     if (!lock) return this.#emit(notHeld(command, what));
     const reply = this.#owe(command, what, { waitMs, lock: command.lock, isConvert });
-    void this.#queue(lock, async () => {
+    const task = this.#queue(lock, async () => {
       try {
         if (needsMode && !reply.isGiven && lock.toldMode !== lock.mode) await this.#convert(lock.conversion!);
         if (reply.isGiven && !isVital) return;
@@ -1189,6 +1182,7 @@ export class EtcdStore implements Store {
         await this.#takeConversionBack(conversion, refusal);
       }
     }, { isOrdered });
+    this.#countUntil(reply, task);
   }
 
   /** Runs a task after all earlier ones for a request. */
@@ -1301,22 +1295,26 @@ export class EtcdStore implements Store {
   #deleteLater(session: EtcdSession, keys: readonly string[]): void {
     const { staleKeys } = session;
     for (const key of keys) staleKeys.add(key);
-    if (session.isCleaning || staleKeys.size === 0) return;
-    session.isCleaning = true;
-    const clean = async () => {
-      while (staleKeys.size > 0 && session.stage !== "over") {
-        const chunk = [...staleKeys].slice(0, DELETES_MAX);
-        try {
-          if (!await this.#deleteNow(session, chunk)) break;
-          for (const key of chunk) staleKeys.delete(key);
-        } catch (error) {
-          if (!(error instanceof EtcdFault)) throw error;
-          await this.#work.pause(TRY_ANSWER_MS);
-        }
+    if (staleKeys.size === 0) return;
+    // All at once: each call waits behind the others of the session, which make more keys stale.
+    session.clean ??= batched(() => {
+      const [all, deletes] = [[...staleKeys], [] as Promise<void>[]];
+      while (all.length > 0) deletes.push(this.#deleteStale(session, all.splice(-DELETES_MAX)));
+      return Promise.all(deletes).then(() => {});
+    });
+    void this.#follow(session, session.clean());
+  }
+
+  async #deleteStale(session: EtcdSession, keys: readonly string[]): Promise<void> {
+    for (;;) {
+      try {
+        if (await this.#deleteNow(session, keys)) keys.forEach((key) => session.staleKeys.delete(key));
+        return;
+      } catch (error) {
+        if (!(error instanceof EtcdFault)) throw error;
+        await this.#work.pause(TRY_ANSWER_MS);
       }
-      session.isCleaning = false;
-    };
-    void this.#follow(session, clean());
+    }
   }
 
   openSession(
@@ -1693,7 +1691,7 @@ export class EtcdStore implements Store {
       if (!asker) return await answer();
       await (asker.reading = asker.reading.then(answer));
     };
-    void this.#work.run(read());
+    this.#countUntil(reply, this.#work.run(read()));
   }
 
   /**
@@ -2285,7 +2283,23 @@ export class EtcdStore implements Store {
   #close(reply: Reply): void {
     reply.isGiven = true;
     this.#deadlines.remove(reply);
-    this.#settle(reply.asker, reply);
+    if (reply.hasTask) this.#unqueue(reply.asker, reply);
+    else this.#settle(reply.asker, reply);
+  }
+
+  /** Lets a command count among the unanswered ones until its task has ended, too: that takes the memory. */
+  #countUntil(reply: Reply, task: Promise<unknown>): void {
+    reply.hasTask = true;
+    void task.then(() => {
+      reply.hasTask = false;
+      if (reply.isGiven) this.#settle(reply.asker, reply);
+    });
+  }
+
+  #unqueue(session: EtcdSession | undefined, command: Reply | LocalRequest): void {
+    if (!session || !("what" in command && command.isConvert)) return;
+    removeFrom(session.queuedConverts.byId, command.request, command);
+    removeFrom(session.queuedConverts.byLock, command.lock, command);
   }
 
   /** Counts a command among the unanswered ones of its session. */
@@ -2301,10 +2315,7 @@ export class EtcdStore implements Store {
   /** Counts a command no longer: it is answered, or waits for others. */
   #settle(session: EtcdSession | undefined, command: Reply | LocalRequest): void {
     if (!session?.unanswered.delete(command)) return;
-    if ("what" in command && command.isConvert) {
-      removeFrom(session.queuedConverts.byId, command.request, command);
-      removeFrom(session.queuedConverts.byLock, command.lock, command);
-    }
+    this.#unqueue(session, command);
     this.#unanswered.add(session.account, -1);
     if (session.unanswered.size > 0) return;
     session.backlog?.resolve();

@@ -164,6 +164,8 @@ export interface Reply extends Timed, Command {
   readonly lock: number | undefined;
   readonly isConvert: boolean;
   isGiven: boolean;
+  /** Whether its task has not ended. That of a refused command may wait behind others for long. */
+  hasTask?: boolean;
 }
 
 /** The present conversion of a lock. */

@@ -86,7 +86,8 @@ export class EtcdSession {
   highestId = 0;
   /** Keys to delete as soon as etcd is reachable. */
   readonly staleKeys = new Set<string>();
-  isCleaning = false;
+  /** Deletes them. */
+  clean: (() => Promise<void>) | undefined;
   /** The keys of its notes, which say why locks ended. */
   readonly notes: string[] = [];
   /** Resolves when all its tasks so far are done. */

@@ -535,6 +535,25 @@ Deno.test("[P-86] EtcdStore holds a client up that has tens of thousands of unan
   ok(stage.effects.length < 40_000, `${stage.effects.length} commands were taken`);
 });
 
+Deno.test("[P-86] EtcdStore holds a client up whose commands are refused, and still wait behind another", async () => {
+  await using stage = new FakeEtcdStage({ daemons: 1 });
+  await playOnStores(stage, "a 1 PR -> +a1");
+  const [store, session] = [stage.home("a") as EtcdStore, "a" as SessionId];
+  stage.etcd.isDown = true;
+  store.verify({ session, request: 2, lock: 1 });
+  for (let request = 3; request < 70_000; request += 2) {
+    store.convert({ session, request, lock: 1, mode: "EX", waitMs: 0 });
+    store.cancel(session, request + 1, request);
+  }
+  await breathe();
+  equal(stage.effects.length, 69_998, "all but the first are answered");
+  const backlog = store.backlogOf(session);
+  ok(backlog);
+  stage.etcd.isDown = false;
+  await Promise.all([backlog, stage.settle()]);
+  equal(store.backlogOf(session), undefined);
+});
+
 Deno.test("[P-86] EtcdStore does not hold a client up whose conversions wait for others", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
   const [store] = stage.stores as [EtcdStore];
