@@ -107,7 +107,10 @@ Without --server the claims are in the repository's own .git/distrilock, and no 
       ],
       examples: [
         ["distrilock guard --hook", "in the hook of an agent that runs before each edit"],
-        ["git diff --cached --name-only -z | xargs -0 distrilock guard --", "in .git/hooks/pre-commit"],
+        [
+          "git diff --cached --name-only --no-renames -z | xargs -0 distrilock guard --",
+          "in .git/hooks/pre-commit",
+        ],
       ],
       run: async (words) => await (await import("./commands/guard.ts")).guard(words),
     },

@@ -208,7 +208,8 @@ async function setValue(name: string, text: string, words: Words): Promise<numbe
 /** Checks whether a lock is still held. */
 export async function verify(words: Words): Promise<number> {
   const locks = readKnownLocks(words);
-  return await withClient(words, async (client) => {
+  // A job must not fail for a restart that its lock survives.
+  return await withClientOf(readServers(words), { reconnect: true }, async (client) => {
     for (const { name, token, session } of locks) {
       const { held, outsideHolder } = await client.who(name);
       const holders = outsideHolder === undefined ? held : [...held, outsideHolder];

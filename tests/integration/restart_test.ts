@@ -669,3 +669,18 @@ Deno.test("[I-18] a job is not ended for the drain of a daemon at which it holds
   equal((await job.status).code, 0, job.errors);
   ok(job.errors.includes(home.url) && !job.errors.includes(other.url), job.errors);
 });
+
+Deno.test("[I-18] verify waits for the next daemon, and finds there the lock of a client that is not back yet", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path);
+  await using holder = await connectRaw(daemon, "tcp", { hello: false });
+  const { session } = await holder.ask({ id: 1, op: "hello", version: 1, grace: 60_000 });
+  const { token } = await holder.ask({ id: 2, op: "acquire", name: "job" });
+  await daemon[Symbol.asyncDispose]();
+  const environment = { DISTRILOCK_NAME: "job", DISTRILOCK_TOKEN: `${token}`, DISTRILOCK_SESSION: session };
+  await using verify = startCommand(daemon.url, ["verify"], { environment });
+  // Longer than commands that only ask would try.
+  await new Promise((resolve) => setTimeout(resolve, 3_000));
+  await using _next = await startDaemonProcess(directory.path, [`--address=127.0.0.1:${daemon.tcpPort}`]);
+  equal((await verify.status).code, 0, verify.errors);
+});
