@@ -45,7 +45,7 @@ import type { Renewer } from "./transport/transport.ts";
  * listener.
  */
 export interface LockListeners {
-  /** Called when `by` begins to wait for a name of the lock. */
+  /** Called when `by` begins to wait for a name of the lock, or is the first who waits at its grant. */
   readonly onYield?: ((lock: Lock, by: Party) => void) | undefined;
   /**
    * Called when a third of the lock's `ttl` or `maxHold` is left, because it is not or cannot be renewed, or
@@ -309,6 +309,8 @@ class SessionLock implements Lock {
   /** True when the lock expired by our own clock: the server may still hold it for us. */
   #isForsaken = false;
   #released: Promise<void> | undefined;
+  /** Who waits, as told before the caller got the lock; undefined once it has it. */
+  #earlyWishes: Party[] | undefined = [];
   /** Stops the timer of {@link lapse}. */
   #stopRelease = () => {};
 
@@ -577,7 +579,15 @@ class SessionLock implements Lock {
   /** Tells the holder that `by` waits for a name of the lock. */
   yieldTo(by: Party): void {
     const { onYield } = this.#listeners;
-    if (this.#held && onYield !== undefined) queueMicrotask(() => onYield(this, by));
+    if (this.#earlyWishes !== undefined) this.#earlyWishes.push(by);
+    else if (this.#held && onYield !== undefined) queueMicrotask(() => onYield(this, by));
+  }
+
+  /** Called when the caller gets the lock: until it has it, no listener must give it away. */
+  handOver(): this {
+    for (const by of this.#earlyWishes!) this.#session.clock.after(0, () => this.yieldTo(by));
+    this.#earlyWishes = undefined;
+    return this;
   }
 
   #sessionMs(): number {
@@ -722,7 +732,7 @@ export class Locks {
     const confirmed = answer.then((lock) => isLate ? keepingAlive(clock, this.#confirmed(lock)) : lock);
     const asked = { id, answer: confirmed };
     const end = await endOfWait(this.session, asked, { wait: fields.wait, signal });
-    if (end === undefined) return await keepingAlive(clock, confirmed);
+    if (end === undefined) return (await keepingAlive(clock, confirmed)).handOver();
     const withdrawn = this.#withdraw(asked);
     if (end.isAnswered) await endOfWait(this.session, { answer: withdrawn }, { wait: 0 });
     throw end.reason;

@@ -438,6 +438,7 @@ class Lock:
         self._options = options
         self._why: Optional[str] = None  # it was lost
         self._is_releasing = self._is_released = False
+        self._is_wanted = self._is_handed_over = False
         self._ttl: float = options.get("ttl") or math.inf
         self._max_hold: float = options.get("max_hold") or math.inf
         # After a wait it is unknown how long the grant was on its way: a renewal will tell what is left.
@@ -579,6 +580,13 @@ class Lock:
             self._released()
             raise
         self.check()
+        if self._options.get("on_yield"):
+            self._session.run(self._hand_over)
+
+    def _hand_over(self) -> None:
+        self._is_handed_over = True
+        if self._is_wanted and self.held:
+            self._call("on_yield")
 
     def _end(self) -> float:
         is_asked = self._proof is not None and not self._proof.answered.is_open
@@ -603,7 +611,9 @@ class Lock:
     def _call(self, callback: str) -> None:
         """Has a thread run a callback, which may wait for an answer that the session's thread takes."""
         function = self._options.get(callback)
-        if function is not None and not self._session.is_closing:
+        if callback == "on_yield" and not self._is_handed_over:
+            self._is_wanted = True  # It must not give the lock away before the caller has it.
+        elif function is not None and not self._session.is_closing:
             thread = threading.Thread(target=function, args=(self,), name=callback, daemon=True)
             self._session.callbacks.append(thread)
 

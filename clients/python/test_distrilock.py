@@ -5,6 +5,7 @@ is done.
 """
 from __future__ import annotations
 
+import concurrent.futures
 import contextlib
 import decimal
 import faulthandler
@@ -351,6 +352,19 @@ class ClientTest(unittest.TestCase):
         self.client.acquire("a", on_yield=lambda lock: lock.release())
         with self.other.lock("a", wait=PATIENCE) as lock:
             lock.check()
+
+    def test_new_holder_is_told_of_who_waits_already_once_it_has_the_lock(self) -> None:
+        first = self.other.acquire("a")
+        with concurrent.futures.ThreadPoolExecutor() as pool:
+            # After a wait, the grant of a lock with a max_hold is confirmed.
+            second = pool.submit(self.client.acquire, "a", max_hold=5, on_yield=lambda lock: lock.release())
+            until_waiting(self.other, "a")
+            third = pool.submit(self.other.acquire, "a", wait=PATIENCE)
+            until_waiting(self.other, "a", 2)
+            time.sleep(0.1)
+            first.release()
+            self.assertLess(second.result().token, third.result().token)
+            self.assertFalse(second.result().lost.is_set())
 
     def test_lock_that_is_another_s_is_lost_here_although_nothing_was_heard(self) -> None:
         with distrilock.connect(RELAY) as client:

@@ -555,15 +555,13 @@ export class UntoldHolders {
   }
 }
 
-/**
- * Yields the locks of a session whose holder is to be told that somebody waits, each with its first waiter.
- */
+/** Yields the locks whose holders are to be told that somebody waits, each with its first waiter. */
 export function* locksToYield(
-  session: SessionLocks | undefined,
+  locks: Iterable<LockRequest> = [],
 ): Generator<readonly [holder: Place, waiter: Place]> {
   // A search may pass thousands of waiters, so equal locks share one. It may find their own conversion.
   const firstTwo = new Map<string, Place[]>();
-  for (const { wanted, places, state } of session?.requests.values() ?? []) {
+  for (const { wanted, places, state } of locks) {
     if (!wanted.yieldNotice || state !== "held") continue;
     for (const holder of places) {
       const { name } = holder.resource;

@@ -273,7 +273,11 @@ export class LockTable {
 
   /** Emits a `yield` for each lock of a session whose holder is to be told that others wait for it. */
   tellOfWaiters(id: SessionId): void {
-    for (const [holder, waiter] of locksToYield(this.sessions.get(id))) this.#answers.yieldTo(holder, waiter);
+    this.#tellOf(this.sessions.get(id)?.requests.values());
+  }
+
+  #tellOf(locks: Iterable<LockRequest> | undefined): void {
+    for (const [holder, waiter] of locksToYield(locks)) this.#answers.yieldTo(holder, waiter);
   }
 
   // Commands
@@ -676,6 +680,7 @@ export class LockTable {
     this.#startLife(request, now);
     this.changed(request);
     this.#answers.granted(request, true);
+    if (request.wanted.yieldNotice) this.#tellOf([request]);
   }
 
   /** → ADMITTING: keeps the places of a request whose claims have not answered. */
@@ -1028,6 +1033,7 @@ export class LockTable {
     this.changed(request);
     this.#answers.converted(id, place);
     this.#answers.happened("converted", request);
+    if (request.wanted.yieldNotice) this.#tellOf([request]);
   }
 
   /** Does the conversions that nothing blocks any more; modes in `refused` are skipped. */

@@ -203,6 +203,20 @@ export const STORE_SCENARIOS: Readonly<Record<string, string>> = {
     c 1 EX     -> %a1 x c1
     b off 1    -> =b1
     a off 1    -> =a1, +c1`,
+  "[P-53] tells a new holder of who waits already": `
+    a 1 EX       -> +a1
+    b 1 EX yield ->
+    c 1 EX yield ->
+    d 1 PR yield ->
+    a off 1      -> =a1, +b1, %b1 x c1
+    b off 1      -> =b1, +c1, %c1 x d1
+    c off 1      -> =c1, +d1`,
+  "[P-53] tells a holder of who waits already for its new mode": `
+    a 1 PR       -> +a1
+    b 1 NL yield -> +b1
+    c 1 EX       ->
+    b conv 1 PR as 2 -> ~b2 PR, %b1 x c1
+    b conv 1 CR as 3 -> ~b3 CR`,
   "[P-44] breaks the lock that is meant, and no later one": `
     a 1 EX     -> +a1
     b 1 EX     ->

@@ -95,6 +95,25 @@ export class ModelMoves extends ModelState {
     request.since = this.now;
     request.live(this.now);
     this.sayGrant(request);
+    this.#tellOfFirst(request);
+  }
+
+  /** Tells a new holder who wishes so of the first who waits for it: conversions come before the queue. */
+  #tellOfFirst(holder: ModelRequest): void {
+    const { wish } = holder;
+    for (const name of wish.yields ? holder.names : []) {
+      const waiters = [
+        ...this.conversions,
+        ...this.requests.map((request) => ({ request, mode: request.mode, state: request.state })),
+      ];
+      const first = waiters.find(({ request, mode, state }) =>
+        state === "waiting" && request !== holder && request.names.includes(name) &&
+        !friends(holder.mode, mode)
+      )?.request.wish;
+      if (first) {
+        return void this.effects.push(`%${wish.session}${wish.id} ${name} ${first.session}${first.id}`);
+      }
+    }
   }
 
   protected wait(request: ModelRequest): void {
@@ -203,6 +222,7 @@ export class ModelMoves extends ModelState {
     } else if (answer === "yes") {
       this.#dropConversion(conversion);
       this.sayConverted(request, id, mode);
+      this.#tellOfFirst(request);
     } else if (answer === "broken") this.endConversion(conversion, "STORE_UNAVAILABLE");
     else if (wait === 0) this.endConversion(conversion, `BUSY ${this.by(conversion)}`);
   }

@@ -500,6 +500,7 @@ export class EtcdStore implements Store {
     request.grantedMs = this.#now;
     this.#startLife(request);
     this.#answer(request, granted(request, this.#epochMs));
+    this.#tellNewHolder(request);
   }
 
   /** Copies the tokens and values of a lock from the mirror. */
@@ -952,6 +953,7 @@ export class EtcdStore implements Store {
     lock.place.created = created;
     if (!isWeaker) lock.place.token = created;
     this.#giveConverted(lock, reply);
+    this.#tellNewHolder(lock);
   }
 
   #giveConverted(lock: LocalRequest, reply: Reply, mode = lock.mode): void {
@@ -1748,6 +1750,17 @@ export class EtcdStore implements Store {
     }
   }
 
+  /** Handles a conversion whose wait is gone from etcd. */
+  #notConverted(known: Conversion): void {
+    this.#deadlines.remove(known);
+    // What ended the lock comes next, and ends the conversion, too.
+    if (known.request.state === "ended") return;
+    const conversion = this.#localOf(known.request)?.conversion;
+    if (conversion?.request !== known.id || !conversion.isWaiting || conversion.isLeaving) return;
+    const message = `Cannot convert ${conversion.lock.place.name}: its wait was removed from etcd`;
+    this.#endConversion(conversion, refused(conversion.reply, "CANCELLED", message));
+  }
+
   #handleEvent(event: ClusterEvent): void {
     const begun = event.what === "converting"
       ? event.conversion
@@ -1765,6 +1778,7 @@ export class EtcdStore implements Store {
         this.#deadlines.remove(event.request);
         this.#answers.happened("granted", event.request);
         const request = this.#localOf(event.request);
+        this.#tellNewHolder(request);
         return request && this.#grantIfHeld(request);
       }
       case "aged":
@@ -1783,19 +1797,11 @@ export class EtcdStore implements Store {
         if (event.conversion) this.#deadlines.remove(event.conversion);
         this.#answers.happened("converted", event.request);
         const lock = this.#localOf(event.request);
+        this.#tellNewHolder(lock);
         return lock && this.#finishIfConverted(lock);
       }
-      case "not-converted": {
-        this.#deadlines.remove(event.conversion);
-        // What ended the lock comes next, and ends the conversion, too.
-        if (event.conversion.request.state === "ended") return;
-        const conversion = this.#localOf(event.conversion.request)?.conversion;
-        if (conversion?.request !== event.conversion.id || !conversion.isWaiting || conversion.isLeaving) {
-          return;
-        }
-        const message = `Cannot convert ${conversion.lock.place.name}: its wait was removed from etcd`;
-        return this.#endConversion(conversion, refused(conversion.reply, "CANCELLED", message));
-      }
+      case "not-converted":
+        return this.#notConverted(event.conversion);
       case "circle":
         return this.#breakCircle(event.waiter, event.cycle);
       case "unsearched":
@@ -1941,7 +1947,21 @@ export class EtcdStore implements Store {
   }
 
   tellOfWaiters(id: SessionId): void {
-    for (const pair of locksToYield(this.#mirror.sessions.get(id)?.locks)) this.#tellHolder(...pair);
+    const locks = this.#mirror.sessions.get(id)?.locks.requests.values();
+    for (const pair of locksToYield(locks)) this.#tellHolder(...pair);
+  }
+
+  /**
+   * Tells a holder who waits for a lock that is new, or has a new mode. Called when its client is told of
+   * that, and when the mirror shows it: the later of the two counts.
+   */
+  #tellNewHolder(lock: LocalRequest | undefined): void {
+    if (!lock?.wanted.yieldNotice || lock.state !== "held") return;
+    const { key, mode, place: { token, created } } = lock;
+    const known = this.#mirror.requests.get(key);
+    // A weaker mode, which blocks nobody new, keeps the token of an earlier revision.
+    if (known?.place.token !== token || known.place.mode !== mode || token !== created) return;
+    for (const pair of locksToYield([known])) this.#tellHolder(...pair);
   }
 
   #tellHolder(holder: Place, waiter: Place): void {

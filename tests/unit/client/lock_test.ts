@@ -343,7 +343,7 @@ Deno.test("[P-47] Administrator.kick sends nothing that the server would refuse,
 });
 
 Deno.test("[P-53] onYield hears who waits, also in the same breath as the grant", async () => {
-  const { client, server } = await openClient();
+  const { client, server, clock } = await openClient();
   const heard: unknown[] = [];
   const onYield = (lock: Lock, by: Party) => heard.push([lock.id, by]);
   const acquiring = client.acquire("a", { onYield });
@@ -351,12 +351,27 @@ Deno.test("[P-53] onYield hears who waits, also in the same breath as the grant"
   server.grant(request);
   server.say({ push: "yield", lock: request.id, name: "a", by: party });
   const lock = await acquiring;
-  await settle();
+  await clock.advance(0);
   deepEqual(heard, [[lock.id, party]]);
   void lock.release();
   server.say({ push: "yield", lock: request.id, name: "a", by: party });
   await settle();
   equal(heard.length, 1);
+});
+
+Deno.test("[P-53] onYield cannot give a late grant away before its caller has it", async () => {
+  const { client, server, clock } = await openClient();
+  const acquiring = client.acquire("a", { ttl: 3_000, onYield: (lock) => void lock.release() });
+  const request = server.take("acquire");
+  await clock.advance(2_000);
+  server.grant(request);
+  server.say({ push: "yield", lock: request.id, name: "a", by: party });
+  await clock.advance(0);
+  await settle();
+  server.say({ id: server.take("renew").id, ok: true, lock: request.id });
+  ok((await acquiring).held);
+  await clock.advance(0);
+  equal(server.take("release").lock, request.id);
 });
 
 Deno.test("[P-59] Lock.value is what an earlier holder left, of each name", async () => {
