@@ -851,9 +851,9 @@ export class EtcdStore implements Store {
       return refuseConversion(lock, command, { isUsed });
     };
     const known = this.#find(command.session, id);
-    const isIdle = known?.state === "held" && !known.isLeaving &&
-      ![...known.session.unanswered].some((one) => "lock" in one && one.lock === id && !one.isGiven);
-    if (isIdle && known.mode === mode && !refusalFor(known)) {
+    const isDone = known?.state === "held" && !known.isLeaving && known.mode === mode &&
+      !known.session.unanswered.values().some((one) => "lock" in one && one.lock === id && !one.isGiven);
+    if (isDone && !refusalFor(known)) {
       // It may have been sent again, since its answer was lost: a cancel that follows finds it done.
       return this.#giveConverted(known, this.#owe(command, `convert ${id}`));
     }
