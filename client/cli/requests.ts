@@ -25,7 +25,7 @@ import {
   type TableLook,
   tell,
 } from "./output.ts";
-import { readServers, withClient, withClientOf } from "./session.ts";
+import { ASK_MS, readServers, withClient, withClientOf } from "./session.ts";
 
 /** Lists the names that are held or waited for. */
 export async function ls(words: Words): Promise<void> {
@@ -208,18 +208,61 @@ async function setValue(name: string, text: string, words: Words): Promise<numbe
 /** Checks whether a lock is still held. */
 export async function verify(words: Words): Promise<number> {
   const locks = readKnownLocks(words);
+  const servers = readServers(words);
   // A job must not fail for a restart that its lock survives.
-  return await withClientOf(readServers(words), { reconnect: true }, async (client) => {
-    for (const { name, token, session } of locks) {
-      const { held, outsideHolder } = await client.who(name);
-      const holders = outsideHolder === undefined ? held : [...held, outsideHolder];
-      const isIt = (party: Party) => party.token === token && (session ?? party.session) === party.session;
-      if (holders.some(isIt)) continue;
-      tell(`${name} is not held with token ${token}`);
-      return EXIT_CODES.lost;
+  return await withClientOf(servers, { reconnect: true }, async (client) => {
+    // Of what another daemon of a directory holds, one holder is shown at most.
+    const others = client.guarantee !== "quorum" && servers.addresses.length > 1 ? servers.addresses : [];
+    for (const lock of locks) {
+      const askOther = (address: URL) =>
+        withClientOf(
+          { ...servers, addresses: [address], connectTimeoutMs: ASK_MS },
+          { reconnect: false },
+          (other) => isHeld(other, lock),
+        )
+          .catch((error) => error instanceof LockError ? false : Promise.reject(error));
+      const here = await isHeld(client, lock);
+      const answers = here ? [here] : [here, ...await Promise.all(others.map(askOther))];
+      if (answers.includes(true)) continue;
+      const { name, token } = lock;
+      const isUnknown = answers.includes(undefined);
+      tell(
+        isUnknown
+          ? `Cannot tell whether ${name} is held with token ${token}: it has more holders than are shown`
+          : `${name} is not held with token ${token}`,
+      );
+      return isUnknown ? EXIT_CODES.unreachable : EXIT_CODES.lost;
     }
     return EXIT_CODES.ok;
   });
+}
+
+/** How often `verify` looks for a lock among more holders than are shown, and its pause in milliseconds. */
+const LOOKS_MAX = 10;
+const LOOK_MS = 500;
+
+interface KnownLock {
+  readonly name: string;
+  readonly token: number;
+  readonly session?: string | undefined;
+}
+
+/** Whether a daemon shows a lock as held; undefined: it does not show all holders. */
+async function isHeld(client: Client, { name, token, session }: KnownLock): Promise<boolean | undefined> {
+  const isIt = (party?: Party) => party?.token === token && (session ?? party.session) === party.session;
+  for (let looks = 1;; looks++) {
+    const { held, heldCount, outside, outsideHolder } = await client.who(name);
+    // One of several at another daemon may have left since it was noted.
+    const isSole = outsideHolder?.mode === outside && (outside === "EX" || outside === "PW");
+    if (held.some(isIt) || (isSole && isIt(outsideHolder))) return true;
+    // Only a list has the locks whose clients have not come back since a restart, and only a few of them.
+    const { value: listed } = await client.list({ prefix: name }).next();
+    const all = listed?.name === name ? listed : { held, heldCount };
+    if (all.held.some(isIt)) return true;
+    if (all.heldCount <= Math.max(all.held.length, held.length)) return false;
+    if (looks === LOOKS_MAX) return undefined;
+    await new Promise((resolve) => setTimeout(resolve, LOOK_MS));
+  }
 }
 
 /**
@@ -228,7 +271,7 @@ export async function verify(words: Words): Promise<number> {
  */
 function readKnownLocks(
   words: Words,
-): readonly { name: string; token: number; session?: string | undefined }[] {
+): readonly KnownLock[] {
   const [name] = words.operands;
   const token = readToken(words);
   if (name !== undefined && token !== undefined) return [{ name, token }];

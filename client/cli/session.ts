@@ -19,7 +19,7 @@ import { process, tell } from "./output.ts";
  * Default time limit for reaching a daemon with a single request, in milliseconds: a person waits for the
  * answer.
  */
-const ASK_MS = 2_000;
+export const ASK_MS = 2_000;
 /** Silence after which a command that tries for longer says so at a terminal, in milliseconds. */
 const SILENCE_MS = 1_000;
 /**

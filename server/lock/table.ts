@@ -523,7 +523,10 @@ export class LockTable {
     const refusal = refuseRepeat(wanted, living, { converts: session.conversions.has(wanted.request) });
     session.highestId = Math.max(session.highestId, wanted.request);
     if (refusal) return this.#answers.refused(session.id, wanted.request, refusal);
-    if (living?.state === "held") this.#answers.granted(living, false);
+    if (living?.state !== "held") return;
+    this.#answers.granted(living, false);
+    // Its client could do nothing with what it was told before it knew of the lock.
+    this.#tellOf([living]);
   }
 
   /** Returns a refusal if a session may not use those of the names that are not in use yet. */

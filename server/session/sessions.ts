@@ -317,7 +317,7 @@ export class Sessions {
   admit(session: Session, { lost, kept }: Pick<Adopted, "lost" | "kept">): void {
     this.counts.resumed++;
     this.#sessions.set(session.id, session);
-    if (this.draining && session.transport !== "http") this.#guests.add(session);
+    if (this.#isFinal && session.transport !== "http") this.#guests.add(session);
     this.#checkSoon(session.access);
     this.kept.forgetSession(session.id);
     for (const loss of lost) this.#remember(session, loss);
@@ -494,7 +494,8 @@ export class Sessions {
         ? this.#usedBy(session) === 0 && !isToStay
         : whom === "all" || !isUnconnected(session);
       if (isNext) this.#part(session);
-      else if (!isToStay) remaining++;
+      // A guest's own daemon may not come back.
+      else if (!isToStay || (this.#guests.has(session) && this.#usedBy(session) > 0)) remaining++;
     }
     return remaining;
   }

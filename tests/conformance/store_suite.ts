@@ -209,6 +209,7 @@ export const STORE_SCENARIOS: Readonly<Record<string, string>> = {
     c 1 EX yield ->
     d 1 PR yield ->
     a off 1      -> =a1, +b1, %b1 x c1
+    b 1 EX yield -> +b1, %b1 x c1
     b off 1      -> =b1, +c1, %c1 x d1
     c off 1      -> =c1, +d1`,
   "[P-53] tells a holder of who waits already for its new mode": `

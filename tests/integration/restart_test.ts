@@ -630,7 +630,7 @@ for (const transport of TRANSPORTS) {
 
 Deno.test("[P-51] [I-18] a session that comes to a draining daemon while its own restarts is left to that one", async () => {
   using directory = temporaryDirectory();
-  await using leaving = await startDaemon(directory.path);
+  await using leaving = await startDaemon(directory.path, ["--drain-timeout", "60s"]);
   await using home = await startDaemon(directory.path);
   const hello = { op: "hello", version: 1 };
   await using first = await connectRaw(home, "tcp", { hello: false });
@@ -642,12 +642,14 @@ Deno.test("[P-51] [I-18] a session that comes to a draining daemon while its own
   await home.daemon.stop();
   await using guest = await connectRaw(leaving, "tcp", { hello: false });
   equal((await guest.ask({ ...hello, id: 3, resume: { session, secret } })).locks.length, 1);
-  holder.end();
-  equal(await guest.hear(), undefined, "it is not told to end its work, and not waited for");
-  await leaving.daemon.stopped;
+  await holder.ask({ id: 4, op: "release", lock: 2 });
+  while (await holder.hear());
+  await guest.say({ id: 4, op: "verify", lock: 2 });
+  equal((await guest.hear())?.ok, true, "it is waited for, and not told to end its work");
+  await leaving.daemon.stop();
   await using next = await startDaemon(directory.path);
   await using back = await connectRaw(next, "tcp", { hello: false });
-  equal((await back.ask({ ...hello, id: 4, resume: { session, secret } })).locks.length, 1);
+  equal((await back.ask({ ...hello, id: 5, resume: { session, secret } })).locks.length, 1);
 });
 
 Deno.test("[I-18] a job is not ended for the drain of a daemon at which it holds nothing", async () => {
@@ -684,3 +686,33 @@ Deno.test("[I-18] verify waits for the next daemon, and finds there the lock of 
   await using _next = await startDaemonProcess(directory.path, [`--address=127.0.0.1:${daemon.tcpPort}`]);
   equal((await verify.status).code, 0, verify.errors);
 });
+
+for (const terms of [{ mode: "PR" }, { slots: 3 }]) {
+  Deno.test(`verify finds each of several holders at another daemon, and after that has ended: ${JSON.stringify(terms)}`, async () => {
+    using directory = temporaryDirectory();
+    await using first = await startDaemon(directory.path);
+    await using home = await startDaemon(directory.path);
+    await using peers = new AsyncDisposableStack();
+    const holders = await Array.fromAsync(
+      [1, 2, 3],
+      async () => peers.use(await connectRaw(home, "tcp", { hello: false })),
+    );
+    const locks = await Array.fromAsync(holders, async (holder) => {
+      const { session } = await holder.ask({ id: 1, op: "hello", version: 1, grace: 60_000 });
+      const { token } = await holder.ask({ id: 2, op: "acquire", name: "job", ...terms });
+      return { DISTRILOCK_NAME: "job", DISTRILOCK_TOKEN: `${token}`, DISTRILOCK_SESSION: session };
+    });
+    const codes = (servers: string) =>
+      Promise.all(locks.map(async (environment) => {
+        await using verify = startCommand(servers, ["verify"], { environment });
+        return (await verify.status).code;
+      }));
+    await using watcher = await connect(first.url);
+    await eventually("one is noted", async () => (await watcher.who("job")).outsideHolder);
+    deepEqual(await codes(`${first.url},${home.url}`), [0, 0, 0]);
+    await holders[0]!.ask({ id: 3, op: "release", lock: 2 });
+    deepEqual(await codes(`${first.url},${home.url}`), [76, 0, 0]);
+    await home.daemon.stop();
+    deepEqual(await codes(first.url), [76, 0, 0]);
+  });
+}

@@ -53,8 +53,10 @@ export class ModelMoves extends ModelState {
     this.effects.push(`-${request.wish.session}${id} ${what}`);
   }
 
-  protected sayGrant({ wish: { session, id }, names, ends }: ModelRequest): void {
+  protected sayGrant(request: ModelRequest): void {
+    const { wish: { session, id }, names, ends } = request;
     this.effects.push(`+${session}${id} ${names.join()}${until(ends)}`);
+    this.#tellOfFirst(request);
   }
 
   /** The requests that wait for a name. */
@@ -95,7 +97,6 @@ export class ModelMoves extends ModelState {
     request.since = this.now;
     request.live(this.now);
     this.sayGrant(request);
-    this.#tellOfFirst(request);
   }
 
   /** Tells a new holder who wishes so of the first who waits for it: conversions come before the queue. */

@@ -309,7 +309,11 @@ export class EtcdStore implements Store {
       : refuseLock(session, wanted, this.#options.limits, this.#used);
     session.highestId = Math.max(session.highestId, number);
     if (refusal) return this.#emit(refused(wanted, refusal.code, refusal.message));
-    if (known?.state === "held") return this.#emit(granted(known, this.#epochMs));
+    if (known?.state === "held") {
+      this.#emit(granted(known, this.#epochMs));
+      // Its client could do nothing with what it was told before it knew of the lock.
+      return this.#tellNewHolder(known);
+    }
     // It was refused before etcd has taken it back, and the answer was lost.
     if (known) return known.isAnswered && known.refusal ? this.#emit(known.refusal) : undefined;
 
