@@ -514,9 +514,11 @@ export function isToYield(holder: Place, waiter: Place | undefined, mode: Mode):
   const { state, wanted } = holder.request;
   if (!wanted.yieldNotice || state !== "held" || holder.orphan || holder === waiter) return false;
   if ((CONFLICTS[mode] & MODE_BIT[holder.mode]) === 0) return false;
-  // Locks of the same path meet at the path, and at what is below it.
+  // Locks of the same path meet at what is below it, and at the path, unless their modes are CR and PW.
   const { name } = holder.resource;
-  return !isBelow(name) || !waiter || pathAt(wanted, name) !== pathAt(waiter.request.wanted, name);
+  if (!isBelow(name) || !waiter) return true;
+  const other = waiter.request.wanted;
+  return compatible(wanted.mode, other.mode) || pathAt(wanted, name) !== pathAt(other, name);
 }
 
 /** From so many locks of a name on whose holders want to know who waits, they are told in turns. */

@@ -132,3 +132,26 @@ for (const [kind, makeStage] of Object.entries(STAGES)) {
     deepEqual(modes, [["src/db", null], ["src/*", "EX"]]);
   });
 }
+
+for (const [title, open] of Object.entries(STAGES)) {
+  Deno.test(`[P-53] [P-103] the holder of a path is told once of each who waits for that path, on ${title}`, async () => {
+    await using stage = open();
+    const [path, tree] = ["a/b", true];
+    const pairs = MODES.flatMap((held) => MODES.map((mode) => [held, mode] as const));
+    for (const [index, [held, mode]] of pairs.entries()) {
+      if (mayBeTogether({ path, tree, mode: held }, { path, tree, mode })) continue;
+      const request = index + 1;
+      const wanted = { session: "a" as SessionId, request, names: namesOfPaths([path]), paths: [path] };
+      stage.home("a").acquire({ ...wanted, mode: held, waitMs: 0, yieldNotice: true }, stage.nowMs);
+      await stage.settle();
+      stage.effects = [];
+      acquire(stage, "b", request, { path, tree, mode }, Infinity);
+      await stage.settle();
+      deepEqual(stage.effects.map(({ type }) => type), ["yield"], `${mode} waits for ${held}`);
+      for (const session of ["a", "b"]) {
+        release(stage, session, request);
+        await stage.settle();
+      }
+    }
+  });
+}

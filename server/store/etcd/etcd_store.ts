@@ -328,7 +328,9 @@ export class EtcdStore implements Store {
     const turn = this.#order.enter(sending);
     this.#sessions.begin(session);
     request.pending = Promise.resolve(turn);
+    if (turn) request.sending = sending;
     void this.#queue(request, async () => {
+      request.sending = undefined;
       try {
         // A try takes no place in a queue, so later requests need not wait for its answer.
         if (waitMs === 0) this.#order.leave(sending);
@@ -1261,6 +1263,8 @@ export class EtcdStore implements Store {
     request.state = "ended";
     this.#setDue(request, Infinity);
     this.#settle(session, request);
+    // It counts for no limit from now on, so it must not stay behind others.
+    if (request.sending) this.#order.leave(request.sending);
     if (session.requests.delete(id)) {
       session.names -= wanted.names.length;
       this.#used.add(session.account, -wanted.names.length);

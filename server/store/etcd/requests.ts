@@ -61,6 +61,8 @@ export class LocalRequest implements Timed {
   #conversion: LocalConversion | undefined = undefined;
   /** The value that its holder has set, while it may set another one. */
   openValue: string | undefined = undefined;
+  /** Its place in the {@link SendOrder}, while it waits there. */
+  sending: Sending | undefined = undefined;
   /** Whether this daemon has sent it. */
   wasSent = false;
   /** Whether the client was told the result of the acquire. */
@@ -350,13 +352,17 @@ export class SendOrder {
     }
   }
 
-  /** Removes an answered transaction, and sends those that waited for it. */
+  /** Removes a transaction, and sends those that waited for it. If it waits itself, that is over, too. */
   leave(sending: Sending): void {
     for (const name of sending.names) {
       const [queue, ownMode] = [this.#queues.get(name), modeAt(sending, name)];
-      const own = queue?.get(ownMode)?.all;
-      if (!queue || !own?.delete(sending)) continue;
-      if (own.size === 0) queue.delete(ownMode);
+      const own = queue?.get(ownMode);
+      const number = own?.all.get(sending);
+      if (!queue || !own || number === undefined) continue;
+      own.all.delete(sending);
+      own.waiting.get(number)?.();
+      own.waiting.delete(number);
+      if (own.all.size === 0) queue.delete(ownMode);
       if (queue.size === 0) this.#queues.delete(name);
       for (const [mode, { waiting }] of queue) {
         while (waiting.size > 0 && isFirst(queue, mode, waiting.firstKey)) {

@@ -130,6 +130,17 @@ Deno.test("[I-16] SendOrder sends exactly what no earlier one conflicts with, wh
   }));
 });
 
+Deno.test("[P-86] SendOrder ends the wait of one that leaves before its turn, and not that of the next", async () => {
+  const order = new SendOrder();
+  const all = [1, 2, 3].map((): Sending => ({ names: ["x", "y"], mode: "EX" }));
+  const ended: number[] = [];
+  all.forEach((sending, index) => void order.enter(sending)?.then(() => ended.push(index)));
+  await Promise.resolve(order.leave(all[1]!));
+  deepEqual(ended, [1]);
+  await Promise.resolve(order.leave(all[0]!));
+  deepEqual(ended, [1, 2]);
+});
+
 Deno.test("[P-86] SendOrder looks at each of many a few times, not once for each other one", () => {
   const order = new SendOrder();
   let looks = 0;
