@@ -203,6 +203,8 @@ const SCANNED_PER_LOOK = 20_000;
  * quarters: more than a session needs to renew all the locks at once that it may have by default.
  */
 const UNANSWERED_MAX = 40_000;
+/** How long a command about a lock waits for its turn, in milliseconds: later tasks are kept until then. */
+const TURN_MS_MAX = 60_000;
 
 /** The locks for which a break has sent a transaction, by their ids; `isDone`: it has succeeded. */
 type TriedBreaks = Map<string, { readonly party: Party; isDone: boolean }>;
@@ -2152,8 +2154,9 @@ export class EtcdStore implements Store {
    * answers. Else each of thousands of renewals would be refused just before it is done.
    */
   #replyDue(reply: Reply, now: number): void {
-    const { asker, lock, isConvert, what } = reply;
-    const mayWait = asker && lock !== undefined && !isConvert && now < this.#silentMs;
+    const { asker, lock, isConvert, what, arrivedMs } = reply;
+    const untilMs = Math.min(this.#silentMs, arrivedMs + TURN_MS_MAX);
+    const mayWait = asker && lock !== undefined && !isConvert && now < untilMs;
     if (!mayWait || !this.#sessions.isQueued(asker)) return this.#give(reply, unavailable(reply, what));
     reply.dueMs = now + TRY_ANSWER_MS;
     this.#deadlines.add(reply);
@@ -2295,7 +2298,8 @@ export class EtcdStore implements Store {
     } = {},
   ): Reply {
     const dueMs = this.#now + Math.min(ANSWER_MS, waitMs + TRY_ANSWER_MS);
-    const reply = { session, request, asker, what, lock, isConvert, isGiven: false, dueMs, heapIndex: -1 };
+    const command = { session, request, asker, what, lock, isConvert, arrivedMs: this.#now };
+    const reply = { ...command, isGiven: false, dueMs, heapIndex: -1 };
     this.#deadlines.add(reply);
     this.#count(asker, reply);
     return reply;

@@ -165,6 +165,7 @@ export interface Reply extends Timed, Command {
   /** The lock that it is about. */
   readonly lock: number | undefined;
   readonly isConvert: boolean;
+  readonly arrivedMs: number;
   isGiven: boolean;
   /** Whether its task has not ended. That of a refused command may wait behind others for long. */
   hasTask?: boolean;

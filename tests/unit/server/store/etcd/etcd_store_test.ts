@@ -635,6 +635,30 @@ Deno.test("[P-43] EtcdStore lets renewals wait for their turn while etcd answers
   deepEqual(said(stage).map((each) => each.split(" ")[0]), wishes.map(() => "renewed"));
 });
 
+Deno.test("[P-43] EtcdStore refuses renewals that have waited for their turn for a minute", async () => {
+  await using stage = new FakeEtcdStage({ daemons: 1 });
+  const wishes = Array.from({ length: 700 }, (_, index) => {
+    return { names: [`x${index}`], mode: "EX", waitMs: Infinity, ttlMs: 600_000 } as const;
+  });
+  const { store, session } = askMany(stage, wishes);
+  await stage.settle();
+  said(stage);
+  let look = holdSocketsUp(stage);
+  for (let lock = 1; lock <= wishes.length; lock++) store.renew({ session, request: 1_000 + lock, lock });
+  await breathe();
+  for (stage.nowMs = 2_000; stage.nowMs <= 62_000; stage.nowMs += 2_000) {
+    look();
+    look = holdSocketsUp(stage);
+    await breathe();
+    stage.tick();
+  }
+  look();
+  await stage.settle();
+  const answers = said(stage).map((each) => each.replace(/ a\d+/, ""));
+  deepEqual(new Set(answers), new Set(["renewed", "refused STORE_UNAVAILABLE"]));
+  equal(answers.length, wishes.length);
+});
+
 Deno.test("[P-86] EtcdStore drops the breaks of a session that has ended before their turn", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
   await playOnStores(stage, "a 1 EX -> +a1\nb 1 EX y -> +b1");
