@@ -614,15 +614,7 @@ Deno.test("[P-86] EtcdStore lets the sockets have their turn between breaks", as
 
 Deno.test("[P-43] EtcdStore lets renewals wait for their turn while etcd answers", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
-  const wishes = Array.from({ length: 100 }, (_, index) => {
-    return { names: [`x${index}`], mode: "EX", waitMs: Infinity, ttlMs: 60_000 } as const;
-  });
-  const { store, session } = askMany(stage, wishes);
-  await stage.settle();
-  said(stage);
-  let look = holdSocketsUp(stage);
-  for (let lock = 1; lock <= wishes.length; lock++) store.renew({ session, request: 100 + lock, lock });
-  await breathe();
+  let look = await renewMany(stage, 100);
   // One more turn of calls, which etcd answers.
   stage.nowMs = 4_500;
   look();
@@ -632,20 +624,12 @@ Deno.test("[P-43] EtcdStore lets renewals wait for their turn while etcd answers
   stage.tick();
   look();
   await stage.settle();
-  deepEqual(said(stage).map((each) => each.split(" ")[0]), wishes.map(() => "renewed"));
+  deepEqual(said(stage).map((each) => each.split(" ")[0]), Array(100).fill("renewed"));
 });
 
 Deno.test("[P-43] EtcdStore refuses renewals that have waited for their turn for a minute", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
-  const wishes = Array.from({ length: 700 }, (_, index) => {
-    return { names: [`x${index}`], mode: "EX", waitMs: Infinity, ttlMs: 600_000 } as const;
-  });
-  const { store, session } = askMany(stage, wishes);
-  await stage.settle();
-  said(stage);
-  let look = holdSocketsUp(stage);
-  for (let lock = 1; lock <= wishes.length; lock++) store.renew({ session, request: 1_000 + lock, lock });
-  await breathe();
+  let look = await renewMany(stage, 700);
   for (stage.nowMs = 2_000; stage.nowMs <= 62_000; stage.nowMs += 2_000) {
     look();
     look = holdSocketsUp(stage);
@@ -656,7 +640,7 @@ Deno.test("[P-43] EtcdStore refuses renewals that have waited for their turn for
   await stage.settle();
   const answers = said(stage).map((each) => each.replace(/ a\d+/, ""));
   deepEqual(new Set(answers), new Set(["renewed", "refused STORE_UNAVAILABLE"]));
-  equal(answers.length, wishes.length);
+  equal(answers.length, 700);
 });
 
 Deno.test("[P-86] EtcdStore drops the breaks of a session that has ended before their turn", async () => {
@@ -676,6 +660,20 @@ function askMany(stage: FakeEtcdStage, wishes: readonly Pick<Acquire, "names" | 
   store.openSession(session, undefined, 0);
   for (const [index, wish] of wishes.entries()) store.acquire({ session, request: index + 1, ...wish }, 0);
   return { store, session };
+}
+
+/** Has a session take locks and renew them all. Their calls wait as {@link holdSocketsUp} says. */
+async function renewMany(stage: FakeEtcdStage, count: number): Promise<() => void> {
+  const wishes = Array.from({ length: count }, (_, index) => {
+    return { names: [`x${index}`], mode: "EX", waitMs: Infinity, ttlMs: 600_000 } as const;
+  });
+  const { store, session } = askMany(stage, wishes);
+  await stage.settle();
+  said(stage);
+  const look = holdSocketsUp(stage);
+  for (let lock = 1; lock <= count; lock++) store.renew({ session, request: count + lock, lock });
+  await breathe();
+  return look;
 }
 
 /** Has a thousand deadlines handled, as by a daemon: in several turns. */
