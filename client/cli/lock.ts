@@ -225,7 +225,7 @@ const CHECK_MS = 10_000;
  * Warns of each named daemon that would give the lock to others, since it has another store. The command does
  * not wait for that.
  */
-function warnOfOtherStores({ client: own, lock, servers }: HeldRun): void {
+function warnOfOtherStores({ lock, servers }: HeldRun): void {
   const { addresses } = servers;
   // Other daemons of a directory see neither an NL lock nor the slots after the first.
   if (addresses.length === 1 || lock.mode === "NL" || (lock.slot ?? 0) > 0) return;
@@ -234,7 +234,7 @@ function warnOfOtherStores({ client: own, lock, servers }: HeldRun): void {
     const server = { ...servers, addresses: [address], connectTimeoutMs: CHECK_MS };
     withClientOf(server, { reconnect: false }, async (client) => {
       // A lock that is still held was also held when the daemon was asked.
-      if (await isKnownAt(client, lock.name, own.session) || !await lock.verify()) return;
+      if (await isKnownAt(client, lock.name, lock.session) || !await lock.verify()) return;
       tell(
         `${shownAddress(address)} does not know of this lock, and would give it to others: ` +
           "name only daemons that share a directory or an etcd cluster",

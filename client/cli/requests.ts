@@ -25,7 +25,7 @@ import {
   type TableLook,
   tell,
 } from "./output.ts";
-import { ASK_MS, readServers, withClient, withClientOf } from "./session.ts";
+import { ASK_MS, readServers, type Servers, withClient, withClientOf } from "./session.ts";
 
 /** Lists the names that are held or waited for. */
 export async function ls(words: Words): Promise<void> {
@@ -214,15 +214,10 @@ export async function verify(words: Words): Promise<number> {
     // Of what another daemon of a directory holds, one holder is shown at most.
     const others = client.guarantee !== "quorum" && servers.addresses.length > 1 ? servers.addresses : [];
     for (const lock of locks) {
-      const askOther = (address: URL) =>
-        withClientOf(
-          { ...servers, addresses: [address], connectTimeoutMs: ASK_MS },
-          { reconnect: false },
-          (other) => isHeld(other, lock),
-        )
-          .catch((error) => error instanceof LockError ? false : Promise.reject(error));
       const here = await isHeld(client, lock);
-      const answers = here ? [here] : [here, ...await Promise.all(others.map(askOther))];
+      const answers = here
+        ? [here]
+        : [here, ...await Promise.all(others.map((other) => isHeldAt(servers, other, lock)))];
       if (answers.includes(true)) continue;
       const { name, token } = lock;
       const isUnknown = answers.includes(undefined);
@@ -245,6 +240,18 @@ interface KnownLock {
   readonly name: string;
   readonly token: number;
   readonly session?: string | undefined;
+}
+
+/** Asks one of several daemons. One that cannot be asked is reported, and shows no lock. */
+async function isHeldAt(servers: Servers, address: URL, lock: KnownLock): Promise<boolean | undefined> {
+  const server = { ...servers, addresses: [address], connectTimeoutMs: ASK_MS };
+  try {
+    return await withClientOf(server, { reconnect: false }, (client) => isHeld(client, lock));
+  } catch (error) {
+    if (!(error instanceof LockError)) throw error;
+    tell(error.message);
+    return false;
+  }
 }
 
 /** Whether a daemon shows a lock as held; undefined: it does not show all holders. */

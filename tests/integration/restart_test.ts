@@ -714,5 +714,8 @@ for (const terms of [{ mode: "PR" }, { slots: 3 }]) {
     deepEqual(await codes(`${first.url},${home.url}`), [76, 0, 0]);
     await home.daemon.stop();
     deepEqual(await codes(first.url), [76, 0, 0]);
+    await using lost = startCommand(`${first.url},${home.url}`, ["verify"], { environment: locks[0]! });
+    equal((await lost.status).code, 76);
+    ok(lost.errors.includes(`Cannot connect to ${home.url}`), lost.errors);
   });
 }
