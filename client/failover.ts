@@ -410,7 +410,9 @@ export class Failover implements SessionEvents {
     const places = [home, ...servers.filter((address) => address !== home)];
     const isCluster = session.hello.guarantee === "quorum";
     const rounds = this.#rounds;
-    const delayMs = (round: number) => Math.min(this.#delayMs(round), RESUME_MS_MAX);
+    // A lock may have less time than its session: pauses leave it some more attempts.
+    const delayMs = (round: number) =>
+      Math.min(this.#delayMs(round), RESUME_MS_MAX, session.locks.remainingMs() / 4);
     if (rounds > 0) await pause(this.clock, delayMs(rounds - 1), search.signal);
     const failures: Failures = new Map();
     for (let round = rounds;; round++) {

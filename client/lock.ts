@@ -696,6 +696,13 @@ export class Locks {
     return this.#locks.size;
   }
 
+  /** Returns the milliseconds until the first of the held locks is lost, unless it is renewed. */
+  remainingMs(): number {
+    let leastMs = Infinity;
+    for (const lock of this.#locks.values()) leastMs = Math.min(leastMs, lock.remaining() || Infinity);
+    return leastMs;
+  }
+
   /**
    * Sends an acquire with these fields. After an abort, the promise is rejected when the server has confirmed
    * that the request is gone, or was silent for {@link ANSWER_MS}; a lock that was granted meanwhile is

@@ -727,6 +727,19 @@ Deno.test("Client tries its server again and again within the grace", async () =
   ok(lock.held);
 });
 
+Deno.test("Client keeps a lock with a short ttl through a row of connections that end at once", async () => {
+  const opened = await openClient({ grace: 600_000 });
+  const { clock, network } = opened;
+  const lock = await grantedLock(opened, "a", { ttl: 7_000 });
+  for (let cuts = 1; cuts <= 12; cuts++) {
+    network.server.cut();
+    while (network.dialled.length === cuts) await clock.advance(10);
+    network.server.welcome({ resumed: true, grace: 600_000, locks: [heldBy(lock)], waiting: [], lost: [] });
+    await settle();
+    ok(lock.held, `after ${cuts} cuts`);
+  }
+});
+
 const TWO = ["distrilock://one", "distrilock://two"];
 
 Deno.test("Client resumes its session though each access key takes longer than a server may be silent", async () => {
