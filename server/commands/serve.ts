@@ -26,9 +26,6 @@ import { type Audit, AuditFile, auditInLog } from "../observe/audit.ts";
 import { loadTracing, type Tracing } from "../observe/tracing.ts";
 import { AccessKeysFileError } from "../session/access_keys.ts";
 import { LedgerError } from "../store/directory/ledger.ts";
-import { GrpcCalls, GrpcMembership } from "../store/etcd/grpc_calls.ts";
-import { clusterOptions, openEtcdStore } from "../store/etcd/open_store.ts";
-import { runDoctor } from "./doctor.ts";
 
 /** Exit code after an internal error. */
 const EXIT_BROKEN = 70;
@@ -59,7 +56,8 @@ export async function serve(argv: readonly string[]): Promise<number> {
     const audit = openAudit(config, { log, write, libc });
     const daemon = await Daemon.start(config, {
       createApp: tracing ? tracedApp(tracing) : createApp,
-      openEtcdStore,
+      // Only with a cluster: to load gRPC takes a quarter of the time of a start.
+      ...(config.etcd && { openEtcdStore: (await import("../store/etcd/open_store.ts")).openEtcdStore }),
       log,
       audit,
       onlookers: tracing ? [tracing] : [],
@@ -95,6 +93,7 @@ export async function serve(argv: readonly string[]): Promise<number> {
  */
 export async function doctor(argv: readonly string[]): Promise<number> {
   return await orTell(async () => {
+    const { runDoctor } = await import("./doctor.ts");
     const { text, exitCode } = await runDoctor(argv, readEnvironment);
     await printData(text);
     return exitCode;
@@ -260,6 +259,8 @@ async function startMember(
   const cluster = managedCluster(config);
   if (!cluster) return undefined;
   await checkProgram();
+  const { GrpcCalls, GrpcMembership } = await import("../store/etcd/grpc_calls.ts");
+  const { clusterOptions } = await import("../store/etcd/open_store.ts");
   const options = clusterOptions(config, config.limits.etcdCallMs, log);
   const [ours, ...others] = options.endpoints as [string, ...string[]];
   const own = new GrpcCalls({ ...options, endpoints: [ours] });
