@@ -133,8 +133,10 @@ export class WaitQueue {
 
   /** The waiters in these modes, in the order of arrival. */
   *inOrder(modes = this.modes): Generator<Place> {
-    const heads: (Place | undefined)[] = MODES.filter((mode) => (modes & MODE_BIT[mode]) !== 0)
-      .flatMap((mode) => [this.#single[mode].first ?? [], this.#several[mode].first ?? []].flat());
+    const heads: (Place | undefined)[] = [];
+    for (const mode of MODES) {
+      if (modes & MODE_BIT[mode]) heads.push(this.#single[mode].first, this.#several[mode].first);
+    }
     for (;;) {
       let earliest = -1;
       heads.forEach((head, index) => {

@@ -238,7 +238,7 @@ testRest("[H-17] a client that reads slowly is told of a gap, and costs no memor
   const rounds = 6_000;
   for (let id = 2; id < 2 + 2 * rounds; id += 2) {
     const acquire = { id, op: "acquire", name: "a", reason: "y".repeat(250), labels: LABELS };
-    await native.say(acquire);
+    await native.ask(acquire);
     await native.ask({ id: id + 1, op: "release", lock: id });
   }
   let [told, gaps] = [0, 0];
@@ -266,7 +266,7 @@ testRest(
     await using native = await connectRaw(daemon, "tcp");
     // More than the kernel keeps.
     for (let id = 2; id < 12_000; id += 2) {
-      await native.say({ id, op: "acquire", name: "a", reason: "y".repeat(250), labels: LABELS });
+      await native.ask({ id, op: "acquire", name: "a", reason: "y".repeat(250), labels: LABELS });
       await native.ask({ id: id + 1, op: "release", lock: id });
     }
     await using _again = await openEvents(peer, "", after(events.lastId));
@@ -297,7 +297,7 @@ testRest("[H-17] a client that does not read at all is cut", async (peer, daemon
   let id = 2;
   await eventually("the stream has ended", async () => {
     for (let round = 0; round < 200; round++, id += 2) {
-      await native.say({ id, op: "acquire", name: "a", reason, labels: LABELS });
+      await native.ask({ id, op: "acquire", name: "a", reason, labels: LABELS });
       await native.ask({ id: id + 1, op: "release", lock: id });
     }
     return await count() === 1;

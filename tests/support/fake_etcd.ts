@@ -217,8 +217,9 @@ export class FakeEtcd {
 
   #range(key: string, end: string | undefined): Entry[] {
     if (end === undefined) return [this.entries.get(key)].filter((entry) => entry !== undefined);
-    return [...this.entries.values()].filter((entry) => entry.key >= key && entry.key < end)
-      .sort((one, other) => one.key < other.key ? -1 : 1);
+    const found: Entry[] = [];
+    for (const entry of this.entries.values()) if (entry.key >= key && entry.key < end) found.push(entry);
+    return found.sort((one, other) => one.key < other.key ? -1 : 1);
   }
 
   #list({ key, end, limit }: PageQuery): Page {

@@ -55,11 +55,13 @@ export const BENCH_START_MS = 1_780_272_000_000;
 export const BENCH_LEASE_MS = 10_000;
 
 /** Opened once: a sweep makes thousands of benches. */
-const LIBC = Libc.open();
+export const LIBC = Libc.open();
+/** The same without fsync, which on one machine only a power failure could tell. */
+export const UNSYNCED_LIBC: Libc = Object.assign(Libc.open(), { sync: () => 0 });
 
 /** A directory and the daemons that share it. */
 export class StoreBench implements Disposable {
-  readonly libc: Libc = LIBC;
+  readonly libc: Libc;
   /** The directory as each host sees it; daemons are on these hosts in turn. */
   readonly directories: readonly string[];
   readonly daemons: BenchDaemon[] = [];
@@ -74,6 +76,7 @@ export class StoreBench implements Disposable {
    * machine.
    */
   constructor(readonly mounts?: readonly [string, ...string[]]) {
+    this.libc = mounts ? LIBC : UNSYNCED_LIBC;
     const prefix = "distrilock-store-";
     const first = Deno.makeTempDirSync(mounts ? { prefix, dir: mounts[0] } : { prefix });
     this.directories = mounts?.map((mount) => mount + first.slice(mounts[0].length)) ?? [first];

@@ -6,7 +6,6 @@
  * @module
  */
 import { Timers } from "../../server/base/deadlines.ts";
-import { Libc } from "../../ffi/libc.ts";
 import { SILENT_LOG } from "../../server/base/log.ts";
 import type { EtcdCalls } from "../../server/store/etcd/calls.ts";
 import { EtcdStore } from "../../server/store/etcd/etcd_store.ts";
@@ -18,6 +17,7 @@ import { FakeEtcd } from "./fake_etcd.ts";
 import { type InlineCourier, openedDirect } from "./inline_courier.ts";
 import { inlineNfsStore } from "./inline_nfs_store.ts";
 import { turnsPass } from "./stage_steps.ts";
+import { LIBC, UNSYNCED_LIBC } from "./store_bench.ts";
 
 const LIMITS = {
   locksPerSessionMax: 1_000,
@@ -96,9 +96,6 @@ const HAND_OVER_MS = 500;
 /** Longest time between two looks of a daemon that waits for others, in milliseconds. */
 const LOOK_MS = 25;
 
-/** Opened once: some tests make hundreds of stages. */
-const LIBC = Libc.open();
-
 /** One store on a directory, or several. */
 export class DirectoryStage extends StoreStage {
   readonly stores: readonly [DirectoryStore, ...DirectoryStore[]];
@@ -118,12 +115,12 @@ export class DirectoryStage extends StoreStage {
       limits: { ...LIMITS, lockFilesMax: 100, idleFilesMax: 10 },
       daemon: "daemon-0",
     };
+    const calls = mount ? openedDirect(LIBC) : UNSYNCED_LIBC;
     if (over === "local") {
-      const open = () => DirectoryStore.local({ ...common, calls: LIBC, keepFiles: false, sole });
+      const open = () => DirectoryStore.local({ ...common, calls, keepFiles: false, sole });
       this.stores = [open(), ...Array.from({ length: daemons - 1 }, open)];
       return;
     }
-    const calls = mount ? openedDirect(LIBC) : LIBC;
     const { store, courier } = inlineNfsStore({ ...common, calls, leaseMs: LEASE_MS });
     this.stores = [store];
     this.#courier = courier;

@@ -7,7 +7,7 @@
  */
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { ERRNO, type ErrnoName } from "../../../../../ffi/errno.ts";
-import { type FileCalls, LOCK_UNLOCK } from "../../../../../ffi/file_calls.ts";
+import { LOCK_UNLOCK } from "../../../../../ffi/file_calls.ts";
 import { type Mode, MODES } from "../../../../../client/protocol/modes.ts";
 import { claimRange, FIELD, lockFileName } from "../../../../../server/store/directory/lock_files.ts";
 import {
@@ -32,19 +32,10 @@ const NAMES = ["x", "y", "z"];
  */
 const GRACES: Readonly<Record<string, number>> = { a: 10, b: 20, s: 20 };
 
-/** Real calls but for fsync, which would only cost time here. */
-function unsynced(calls: FileCalls): FileCalls {
-  return new Proxy(calls, {
-    get(target, key: keyof FileCalls) {
-      return key === "sync" ? () => 0 : target[key].bind(target);
-    },
-  });
-}
-
 /** Two daemons, the first of which has trouble with its files. */
 class Trouble implements Disposable {
   readonly bench = new StoreBench();
-  readonly calls = new FaultyFiles(unsynced(this.bench.libc));
+  readonly calls = new FaultyFiles(this.bench.libc);
   readonly healthy: BenchDaemon;
   troubled!: BenchDaemon;
   #id = 0;
@@ -52,7 +43,7 @@ class Trouble implements Disposable {
   #looked = -1;
 
   constructor() {
-    this.healthy = this.bench.daemon({ wrap: unsynced });
+    this.healthy = this.bench.daemon();
   }
 
   /** Runs the scenario; false when the troubled daemon could not even start. */
@@ -117,7 +108,7 @@ class Trouble implements Disposable {
       this.#jump();
     }
     for (const daemon of [healthy, troubled]) this.#answeredOnce(daemon);
-    bench.daemon({ wrap: unsynced }); // another one can start
+    bench.daemon(); // another one can start
     for (const daemon of bench.daemons) daemon.close();
     deepEqual(this.calls.openDescriptors, []);
   }
@@ -195,7 +186,10 @@ class Trouble implements Disposable {
 
   #isMarked({ name, mode, graceMs }: { name: string; mode: Mode; graceMs: number }): void {
     const head = new Uint8Array(HEAD_BYTES);
-    head.set(Deno.readFileSync(this.bench.path(lockFileName(name))).subarray(0, HEAD_BYTES));
+    const { libc } = this.bench;
+    const fd = libc.open(this.bench.path(lockFileName(name)), "existing");
+    libc.read(fd, head, 0);
+    libc.close(fd);
     const does = (mark: Mark | undefined) => mark && covers(mark.mode, mode) && graceOf(mark) >= graceMs;
     ok(
       Array.from({ length: MARK_SLOTS }, (_, slot) => readMark(head, slot)).some(does),

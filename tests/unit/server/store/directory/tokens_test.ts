@@ -5,6 +5,7 @@
  */
 import fc from "fast-check";
 import { deepEqual, equal, fail, match, ok, throws } from "node:assert/strict";
+import { MODE_BIT } from "../../../../../server/lock/mode.ts";
 import { type Mode, MODES } from "../../../../../client/protocol/modes.ts";
 import { ERRNO } from "../../../../../ffi/errno.ts";
 import type { FileCalls } from "../../../../../ffi/file_calls.ts";
@@ -347,7 +348,6 @@ interface Attempt {
   readonly read: TokenRecord | null;
 }
 
-/** Numbers are relative to the record's, so that situations that differ by a shift only are the same. */
 interface Situation {
   readonly left: number;
   readonly record: TokenRecord;
@@ -425,31 +425,20 @@ function* steps(now: Situation): Generator<Situation> {
   }
 }
 
-/** The same with the record's number as zero, and the two daemons in a fixed order; and a name for it. */
-function normal(now: Situation): { same: Situation; key: string } {
-  const by = now.record.number;
-  const less = (number: number) => number <= NEVER / 2 ? NEVER : number - by;
-  const attempts = now.attempts.map((attempt) => {
-    if (!attempt) return { attempt, key: "" };
-    const { mode, above, least, read } = attempt;
-    const shifted = {
-      mode,
-      above: less(above),
-      least: less(least),
-      read: read && { ...read, number: read.number - by },
-    };
-    return {
-      attempt: shifted,
-      key: `${mode} ${shifted.above} ${shifted.least} ${shifted.read?.number} ${read?.mode}`,
-    };
+/** Names a situation: alike for those that differ only by a shift of numbers, or by the order of daemons. */
+function keyOf({ left, record, held, given, attempts }: Situation): string {
+  // A character for each field: there are millions of these keys.
+  const number = (number: number) => number === NEVER ? 0 : 64 + number - record.number;
+  const mode = (mode: Mode) => MODE_BIT[mode];
+  const [a = "", b = ""] = attempts.map((attempt) => {
+    if (!attempt) return "";
+    const { above, least, read } = attempt;
+    const [readNumber, readMode] = read ? [number(read.number), mode(read.mode)] : [0, 0];
+    return String.fromCharCode(mode(attempt.mode), number(above), number(least), readNumber, readMode);
   });
-  const [a, b] = attempts.sort((a, b) => a.key < b.key ? -1 : 1) as [typeof attempts[0], typeof attempts[0]];
-  const given = { ...now.given };
-  for (const mode of MODES) given[mode] = less(given[mode]);
-  const record = { number: 0, mode: now.record.mode };
-  const same: Situation = { left: now.left, record, held: now.held, given, attempts: [a.attempt, b.attempt] };
-  const givenKey = MODES.map((mode) => given[mode]);
-  return { same, key: `${now.left};${record.mode};${now.held};${givenKey};${a.key};${b.key}` };
+  const tokens = MODES.map((mode) => number(given[mode]));
+  const rest = String.fromCharCode(left, mode(record.mode), ...tokens, held.length, ...held.map(mode));
+  return a < b ? rest + a + b : rest + b + a;
 }
 
 Deno.test(`[P-24] nextToken orders all sequences of ${GRANTS} grants by two daemons, however their steps interleave`, () => {
@@ -465,10 +454,10 @@ Deno.test(`[P-24] nextToken orders all sequences of ${GRANTS} grants by two daem
   const open: Situation[] = [start];
   for (let now = open.pop(); now; now = open.pop()) {
     for (const next of steps(now)) {
-      const { same, key } = normal(next);
+      const key = keyOf(next);
       if (seen.has(key)) continue;
       seen.add(key);
-      open.push(same);
+      open.push(next);
     }
   }
 
