@@ -1,6 +1,7 @@
 // The Python client against real daemons: runs clients/python/test_distrilock.py, and does what that
 // cannot do itself: it kills a daemon, and cuts connections.
 import { equal } from "node:assert/strict";
+import { fileURLToPath } from "node:url";
 import { SOFTWARE_VERSION } from "../client/protocol/version.ts";
 import { testAccessKey, writeAccessKeys } from "./support/access_keys.ts";
 import { hasOpenssl, makeCertificates } from "./support/certificates.ts";
@@ -9,7 +10,7 @@ import { hasPython } from "./support/foreign_locker.ts";
 import { Relay } from "./support/relay.ts";
 import { BOUND } from "./support/tools.ts";
 
-const CLIENT = new URL("../clients/python/", import.meta.url).pathname;
+const CLIENT = fileURLToPath(new URL("../clients/python/", import.meta.url));
 
 const python = hasPython();
 if (!python) console.warn("skipped: tests/python_test.ts needs python3, which is not here");

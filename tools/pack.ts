@@ -12,9 +12,10 @@
  *
  * @module
  */
+import { fileURLToPath } from "node:url";
 import { buildSync } from "esbuild";
 
-const ROOT = new URL("../", import.meta.url).pathname;
+const ROOT = fileURLToPath(new URL("../", import.meta.url));
 
 /**
  * What the manifest has besides the fields that `deno pack` takes from `client/deno.json`. There is no

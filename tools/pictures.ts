@@ -8,6 +8,7 @@
  *
  * @module
  */
+import { fileURLToPath } from "node:url";
 import { type Client, connect } from "../mod.ts";
 import type { Clock } from "../server/base/clock.ts";
 import { HISTORY_STEP_MS } from "../server/observe/history.ts";
@@ -15,7 +16,7 @@ import { findChromium, openBrowser } from "../tests/runtimes/browser.ts";
 import { startDaemon, temporaryDirectory } from "../tests/support/daemon.ts";
 import { eventually } from "../tests/support/eventually.ts";
 
-const FOLDER = new URL("../docs/pictures/", import.meta.url).pathname;
+const FOLDER = fileURLToPath(new URL("../docs/pictures/", import.meta.url));
 const SIZE = { width: 1_200, height: 900 };
 /** Percent; text stays sharp. */
 const QUALITY = 80;

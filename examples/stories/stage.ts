@@ -4,10 +4,11 @@
  *
  * @module
  */
+import { fileURLToPath } from "node:url";
 import { type Client, connect, type ConnectOptions } from "../../mod.ts";
 
-const MAIN = new URL("../../server/main.ts", import.meta.url).pathname;
-const HOLDER = new URL("./holder.ts", import.meta.url).pathname;
+const MAIN = fileURLToPath(new URL("../../server/main.ts", import.meta.url));
+const HOLDER = fileURLToPath(new URL("./holder.ts", import.meta.url));
 
 /** A process of a story. */
 export interface Actor {

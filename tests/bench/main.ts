@@ -15,12 +15,13 @@
  * @module
  */
 import { parseArgs } from "node:util";
+import { fileURLToPath } from "node:url";
 import { type Case, type FigureName, FIGURES, type Table, TABLES } from "./cases.ts";
 import type { Opened, Order, Result } from "./load.ts";
 import { keepResults, markdownTable, type Measured } from "./report.ts";
 import { type Server, type ServerName, SERVERS } from "./servers.ts";
 
-const ROOT = new URL("../../", import.meta.url).pathname.slice(0, -1);
+const ROOT = fileURLToPath(new URL("../../", import.meta.url)).slice(0, -1);
 const ROUNDS = 5;
 /** The runtime compiles what is hot: a new server gets the first, a new load on it the second. */
 const [SERVER_WARM_UP_MS, LOAD_WARM_UP_MS] = [5_000, 500];

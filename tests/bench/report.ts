@@ -3,6 +3,7 @@
  *
  * @module
  */
+import { fileURLToPath } from "node:url";
 import type { FigureName, Table } from "./cases.ts";
 
 /** One line of a table. */
@@ -34,7 +35,7 @@ export async function keepResults(results: readonly MeasuredTable[], commit: str
   for (const { table, text } of results) {
     const [begin, end] = [`<!-- bench ${table.id} -->`, "<!-- end -->"];
     const [start, stop] = [page.indexOf(begin), page.indexOf(end, page.indexOf(begin))];
-    if (start < 0 || stop < 0) throw new Error(`Cannot write the table: ${PAGE.pathname} has no ${begin}`);
+    if (start < 0 || stop < 0) throw new Error(`Cannot write the table: ${PAGE} has no ${begin}`);
     const caption = `${commit}, ${date}, ${machine}`;
     page = `${page.slice(0, start)}${begin}\n\n${text}\n\n${caption}\n\n${page.slice(stop)}`;
   }
@@ -48,7 +49,7 @@ export async function keepResults(results: readonly MeasuredTable[], commit: str
   Deno.writeTextFileSync(HISTORY, `${line}\n`, { append: true });
   const connections = results.find(({ table }) => table.id === "connections");
   if (connections) Deno.writeTextFileSync(PICTURE, draw(connections.measured));
-  const args = ["fmt", "--quiet", PAGE.pathname, PICTURE.pathname];
+  const args = ["fmt", "--quiet", fileURLToPath(PAGE), fileURLToPath(PICTURE)];
   await new Deno.Command(Deno.execPath(), { args }).spawn().status;
 }
 

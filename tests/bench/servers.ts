@@ -4,6 +4,7 @@
  *
  * @module
  */
+import { fileURLToPath } from "node:url";
 import { EtcdCluster, freePorts, NO_ETCD } from "../support/etcd_cluster.ts";
 import { POSTGRES, startPostgres } from "../support/fencing/postgres_server.ts";
 import { type ServerProcess, startServer } from "../support/fencing/program.ts";
@@ -95,7 +96,7 @@ async function startOnEtcd(root?: string): Promise<Server> {
 
 async function startRuntime(): Promise<Server> {
   await using stack = new AsyncDisposableStack();
-  const program = new URL("echo.ts", import.meta.url).pathname;
+  const program = fileURLToPath(new URL("echo.ts", import.meta.url));
   const { pid, said } = stack.use(
     await startServer(Deno.execPath(), ["run", "--quiet", "--allow-net", program], {
       ready: /port \d+\n/,

@@ -1,5 +1,6 @@
 // The gob of the original distrilock (docs/dialects.md section 2): vectors that Go wrote, and connections.
 import { deepEqual, equal } from "node:assert/strict";
+import { fileURLToPath } from "node:url";
 import { Libc } from "../../ffi/libc.ts";
 import { GobAnswers, GobRequests } from "../../server/dialect/legacy.ts";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
@@ -269,7 +270,7 @@ Deno.test("[L-16] the kernel asks after silent peers within half a minute, and g
 Deno.test("[L-13] a program written in Go has its locks, and loses them with its connection", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
-  const program = new URL("../support/gob_client.go", import.meta.url).pathname;
+  const program = fileURLToPath(new URL("../support/gob_client.go", import.meta.url));
   const asked = ["1 a", "2 a", "2 a", "2 b", "1 a", "4 a", "3 a", "3 a", "2 a/b", "9 a"];
   for (let round = 0; round < 2; round++) {
     const run = await runTool("go", [

@@ -1,11 +1,12 @@
 // Access keys as an administrator makes them: the command, the file, and a daemon that is told of changes by
 // SIGHUP.
 import { equal, match, ok } from "node:assert/strict";
+import { fileURLToPath } from "node:url";
 import { connect } from "../../client/mod.ts";
 import { daemonPermissions, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 
-const MAIN = new URL("../../server/main.ts", import.meta.url).pathname;
+const MAIN = fileURLToPath(new URL("../../server/main.ts", import.meta.url));
 
 function accessKey(...args: string[]) {
   return run(["--allow-read"], ["access-key", ...args]);

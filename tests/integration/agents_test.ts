@@ -1,10 +1,11 @@
 // Coding agents that work on one repository: `distrilock mcp` and `distrilock guard`, by the official client
 // of the Model Context Protocol. Each agent is a process of its own.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
+import { fileURLToPath } from "node:url";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { BOUND } from "../support/tools.ts";
 
-const PROGRAM = new URL("../support/agent_program.ts", import.meta.url).pathname;
+const PROGRAM = fileURLToPath(new URL("../support/agent_program.ts", import.meta.url));
 
 /** An agent in a repository. */
 class Agent implements AsyncDisposable {

@@ -1,5 +1,6 @@
 // The audit stream of a daemon process with the permissions that the README names, and one file more.
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
+import { fileURLToPath } from "node:url";
 import { connect, type Party } from "../../mod.ts";
 import { AuditFile } from "../../server/observe/audit.ts";
 import { SYSTEM_CLOCK } from "../../server/base/clock.ts";
@@ -135,7 +136,7 @@ for (const [what, flags] of [["log", []], ["audit stream", ["--audit-log", "-"]]
         "run",
         "--quiet",
         ...daemonPermissions(directory.path),
-        new URL("../../server/main.ts", import.meta.url).pathname,
+        fileURLToPath(new URL("../../server/main.ts", import.meta.url)),
         ...["--address", "127.0.0.1:0", "--http-address", "127.0.0.1:0", "--directory", directory.path],
         ...flags,
       ],

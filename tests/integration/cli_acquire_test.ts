@@ -1,6 +1,7 @@
 // A lock that one command acquires, and others renew and release, as the steps of a CI job do.
 import { deepEqual, doesNotMatch, equal, match, notEqual, ok } from "node:assert/strict";
 import { existsSync } from "node:fs";
+import { fileURLToPath } from "node:url";
 import { connect } from "../../client/mod.ts";
 import { runCommand, startCommand } from "../support/command.ts";
 import {
@@ -152,7 +153,7 @@ Deno.test("acquire prints the key for a shell, with which verify, renew and rele
       "run",
       "--quiet",
       "-A",
-      new URL("../../server/main.ts", import.meta.url).pathname,
+      fileURLToPath(new URL("../../server/main.ts", import.meta.url)),
     ];
     const script = `
       set -e

@@ -1,12 +1,13 @@
 // The command line of the npm package, on Node: what the package has in it, not the sources.
 import { deepEqual, doesNotMatch, equal, match, ok } from "node:assert/strict";
 import { constants } from "node:fs";
+import { fileURLToPath } from "node:url";
 import { connect } from "../../client/mod.ts";
 import { BeatingFamily } from "../support/beating_family.ts";
 import { type DaemonProcess, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";
 
-const CLIENT = new URL("../../client/", import.meta.url).pathname;
+const CLIENT = fileURLToPath(new URL("../../client/", import.meta.url));
 const NODE_MAJOR_MIN = 20;
 
 function nodeMissing(): string | undefined {

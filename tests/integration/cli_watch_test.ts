@@ -1,5 +1,6 @@
 // The commands that look on, as processes: explain and watch.
 import { deepEqual, equal, match } from "node:assert/strict";
+import { fileURLToPath } from "node:url";
 import { connect } from "../../client/mod.ts";
 import { runCommand, startCommand } from "../support/command.ts";
 import { startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
@@ -86,7 +87,7 @@ Deno.test("watch ends when nobody reads what it prints", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   await using client = await connect(daemon.url);
-  const main = new URL("../../server/main.ts", import.meta.url).pathname;
+  const main = fileURLToPath(new URL("../../server/main.ts", import.meta.url));
   const words = ["-c", '"$0" run -A --quiet "$1" watch | head -n 1', Deno.execPath(), main];
   const shell = new Deno.Command("sh", {
     args: words,

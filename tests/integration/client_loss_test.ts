@@ -1,6 +1,7 @@
 // Clients of real daemons through what takes connections, daemons and time away from them: what they keep,
 // what they lose, and that they say so.
 import { deepEqual, equal, ok, rejects, throws } from "node:assert/strict";
+import { fileURLToPath } from "node:url";
 import { connect } from "../../client/connect.ts";
 import { LockLostError } from "../../client/errors.ts";
 import type { ConnectedEvent, StatusStream } from "../../client/watch.ts";
@@ -9,7 +10,7 @@ import { startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";
 import { Relay } from "../support/relay.ts";
 
-const BUSY_PROGRAM = new URL("../support/busy_program.ts", import.meta.url).pathname;
+const BUSY_PROGRAM = fileURLToPath(new URL("../support/busy_program.ts", import.meta.url));
 
 Deno.test("[P-15] Client with a grace keeps its lock, its wait and its watch through lost connections", async () => {
   using directory = temporaryDirectory();

@@ -1,6 +1,7 @@
 // The one file that `deno task compile` makes: it has all that it needs in it, and works where there is no
 // other runtime, no home and no network.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
+import { fileURLToPath } from "node:url";
 import { BareHost, compileProgram, compileWords } from "../support/compiled_program.ts";
 import { temporaryDirectory } from "../support/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../support/etcd_cluster.ts";
@@ -105,7 +106,7 @@ Deno.test("the compiled program is daemon and client in one file", async (test) 
 Deno.test("a first start fetches the packages that the daemon needs, and no other", async () => {
   using directory = temporaryDirectory();
   const { success, stderr } = await new Deno.Command(Deno.execPath(), {
-    args: ["run", "-A", new URL("server/main.ts", ROOT).pathname, "--version"],
+    args: ["run", "-A", fileURLToPath(new URL("server/main.ts", ROOT)), "--version"],
     env: { DENO_DIR: directory.path, NO_COLOR: "1" },
     stdout: "null",
     stderr: "piped",

@@ -2,6 +2,7 @@
 // better check them where they are installed.
 import type { StatefulSet } from "kubernetes-types/apps/v1";
 import { deepEqual, equal, match, ok } from "node:assert/strict";
+import { fileURLToPath } from "node:url";
 import { parse, parseAllDocuments } from "yaml";
 import { readConfig } from "../../server/config/config.ts";
 import { configOptions } from "../../server/config/options.ts";
@@ -9,7 +10,7 @@ import { metricName, METRICS } from "../../server/observe/metrics.ts";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { runTool } from "../support/tools.ts";
 
-const ROOT = new URL("../../", import.meta.url).pathname;
+const ROOT = fileURLToPath(new URL("../../", import.meta.url));
 const UNIT = `${ROOT}deploy/systemd/distrilock.service`;
 
 function read(path: string): string {

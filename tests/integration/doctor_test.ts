@@ -1,12 +1,13 @@
 // The doctor as people run it, and the daemon's own look before it serves, on the file systems of this
 // machine.
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
+import { fileURLToPath } from "node:url";
 import { Libc } from "../../ffi/libc.ts";
 import type { Finding } from "../../server/doctor/finding.ts";
 import { connect } from "../../client/mod.ts";
 import { daemonPermissions, startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 
-const MAIN = new URL("../../server/main.ts", import.meta.url).pathname;
+const MAIN = fileURLToPath(new URL("../../server/main.ts", import.meta.url));
 const SHARED_MEMORY = "/dev/shm";
 const NOBODY = 65_534;
 

@@ -1,6 +1,7 @@
 // The code in the documents is true: TypeScript is checked against the client and the examples, options
 // against the help of the command.
 import { deepEqual, match, ok } from "node:assert/strict";
+import { fileURLToPath } from "node:url";
 import { runCommand } from "../support/command.ts";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { codeBlocks } from "../support/document_code.ts";
@@ -54,7 +55,7 @@ Deno.test("the TypeScript in the documents is right", async () => {
   );
   ok(files.length > 8, `${files.length} fragments`);
   const { success, stderr } = await new Deno.Command(Deno.execPath(), {
-    args: ["check", "--quiet", "--config", new URL("deno.json", ROOT).pathname, ...files],
+    args: ["check", "--quiet", "--config", fileURLToPath(new URL("deno.json", ROOT)), ...files],
     env: { NO_COLOR: "1" },
   }).output();
   ok(success, new TextDecoder().decode(stderr));
@@ -99,7 +100,7 @@ Deno.test("the first examples of the documents run as they stand, and leave no l
       .replaceAll("13123", `${daemon.tcpPort}`).replaceAll("13124", `${daemon.httpPort}`);
     const runners: Readonly<Record<string, readonly string[]>> = {
       sh: ["sh"],
-      python: ["PYTHONDONTWRITEBYTECODE=1", `PYTHONPATH=${ROOT.pathname}clients/python`, "python3"],
+      python: ["PYTHONDONTWRITEBYTECODE=1", `PYTHONPATH=${fileURLToPath(ROOT)}clients/python`, "python3"],
       // Java reads programs from files only.
       java: ["sh", "-c", 'cat >"$0" && java "$0"', `${files.path}/Example.java`],
     };

@@ -1,5 +1,6 @@
 // Locks of a directory within this process, beside daemons and other processes on the same directory.
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
+import { fileURLToPath } from "node:url";
 import { connect, LockError, LockLostError, LockTimeoutError, openDirectory } from "../../mod.ts";
 import { daemonPermissions, startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { openFilesBelow } from "../support/descriptors.ts";
@@ -7,7 +8,7 @@ import { eventually, within } from "../support/eventually.ts";
 import { startHolderProcess } from "../support/holder_process.ts";
 import { lockedFiles } from "../support/kernel_locks.ts";
 
-const EXAMPLE = new URL("../../examples/without_daemon.ts", import.meta.url).pathname;
+const EXAMPLE = fileURLToPath(new URL("../../examples/without_daemon.ts", import.meta.url));
 
 Deno.test("openDirectory gives a client with locks, waits, conversions and watches", async () => {
   using directory = temporaryDirectory();

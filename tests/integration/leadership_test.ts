@@ -1,5 +1,6 @@
 // Leadership: one candidate leads, its loss ends its work, the next one goes on, and others learn who it is.
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
+import { fileURLToPath } from "node:url";
 import { type Client, connect, type Leader, type Term } from "../../client/mod.ts";
 import { SYSTEM_CLOCK } from "../../server/base/clock.ts";
 import { type Command, runCommand, startCommand } from "../support/command.ts";
@@ -8,7 +9,7 @@ import { EtcdCluster, NO_ETCD } from "../support/etcd_cluster.ts";
 import { eventually, within } from "../support/eventually.ts";
 import { countCalls } from "../support/stage_steps.ts";
 
-const EXAMPLE = new URL("../../examples/scheduler.ts", import.meta.url).pathname;
+const EXAMPLE = fileURLToPath(new URL("../../examples/scheduler.ts", import.meta.url));
 
 /** Follows who leads, until the end of the test. */
 function follow(

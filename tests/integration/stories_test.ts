@@ -1,7 +1,8 @@
 // The stories that docs/guarantees.md tells, played by the script that users are shown.
 import { equal, match } from "node:assert/strict";
+import { fileURLToPath } from "node:url";
 
-const STORIES = new URL("../../examples/stories.ts", import.meta.url).pathname;
+const STORIES = fileURLToPath(new URL("../../examples/stories.ts", import.meta.url));
 
 Deno.test("[I-3] [I-14] [I-18] the stories of the guarantees page end as it says", async () => {
   const { code, stdout } = await new Deno.Command(Deno.execPath(), {

@@ -6,8 +6,9 @@
  * @module
  */
 import { equal, ok } from "node:assert/strict";
+import { fileURLToPath } from "node:url";
 
-const GUEST = new URL("./guest.sh", import.meta.url).pathname;
+const GUEST = fileURLToPath(new URL("./guest.sh", import.meta.url));
 
 /** What runs in a guest. */
 export interface Guest {
@@ -54,7 +55,7 @@ export function testInGuest(what: string, guest: Guest): void {
 
 /** Runs the programs of a guest, and makes each test in them a step. */
 async function play({ programs, settings = {} }: Guest, test: Deno.TestContext): Promise<void> {
-  const paths = programs.map((program) => new URL(`./guest/${program}`, import.meta.url).pathname);
+  const paths = programs.map((program) => fileURLToPath(new URL(`./guest/${program}`, import.meta.url)));
   const { code, stdout, stderr } = await new Deno.Command(GUEST, {
     args: [Deno.execPath(), "test", "-A", "--no-check", ...paths],
     // V8 shrinks the heaps of idle threads, first after 8 s. On the one slow processor of a guest that can

@@ -3,9 +3,10 @@
  *
  * @module
  */
+import { fileURLToPath } from "node:url";
 import { type BuildOptions, buildSync } from "esbuild";
 
-const SUITE = new URL("./suite/", import.meta.url).pathname;
+const SUITE = fileURLToPath(new URL("./suite/", import.meta.url));
 
 /** Bundles, and gives the text. Throws with what esbuild says, warnings too. */
 export function bundle(options: BuildOptions): string {

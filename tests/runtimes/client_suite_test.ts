@@ -5,6 +5,7 @@
  * @module
  */
 import { equal, match } from "node:assert/strict";
+import { fileURLToPath } from "node:url";
 import { type ConnectOptions, connectWith } from "../../client/connect.ts";
 import type { TransportEvents } from "../../client/transport/transport.ts";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
@@ -20,7 +21,7 @@ import { openToolbox, runProgram } from "./toolbox.ts";
 /** A program with the words before those of the suite. */
 type Runtime = readonly [string, ...string[]];
 
-const SOURCES_MAIN = new URL("./suite/process_main.ts", import.meta.url).pathname;
+const SOURCES_MAIN = fileURLToPath(new URL("./suite/process_main.ts", import.meta.url));
 /** Longest time that a whole run may take before it counts as hanging, in milliseconds. */
 const RUN_MS_MAX = 60_000;
 

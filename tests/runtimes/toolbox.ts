@@ -5,7 +5,8 @@
  * @module
  */
 
-const ROOT = new URL("../../", import.meta.url).pathname;
+import { fileURLToPath } from "node:url";
+const ROOT = fileURLToPath(new URL("../../", import.meta.url));
 const SOURCE = `${ROOT}tests/runtimes/toolbox`;
 const ARCHITECTURE = Deno.build.arch === "aarch64" ? "arm64" : "x64";
 const BUN_ARCHITECTURE = Deno.build.arch === "aarch64" ? "aarch64" : "x64";

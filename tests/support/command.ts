@@ -4,7 +4,8 @@
  * @module
  */
 
-const MAIN = new URL("../../server/main.ts", import.meta.url).pathname;
+import { fileURLToPath } from "node:url";
+const MAIN = fileURLToPath(new URL("../../server/main.ts", import.meta.url));
 
 /** A run of the command line. */
 export interface Command extends AsyncDisposable {

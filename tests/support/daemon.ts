@@ -4,6 +4,7 @@
  *
  * @module
  */
+import { fileURLToPath } from "node:url";
 import { Libc } from "../../ffi/libc.ts";
 import { readConfig } from "../../server/config/config.ts";
 import { SILENT_LOG } from "../../server/base/log.ts";
@@ -17,8 +18,8 @@ import { eventually } from "./eventually.ts";
 import { FakeEtcd } from "./fake_etcd.ts";
 import { BOUND } from "./tools.ts";
 
-const MAIN = new URL("../../server/main.ts", import.meta.url).pathname;
-const PROGRAM = new URL("../../", import.meta.url).pathname;
+const MAIN = fileURLToPath(new URL("../../server/main.ts", import.meta.url));
+const PROGRAM = fileURLToPath(new URL("../../", import.meta.url));
 const ANY_PORTS = ["--address", "127.0.0.1:0", "--http-address", "127.0.0.1:0"];
 
 /** A directory of its own for one test, removed at the end. */

@@ -3,9 +3,10 @@
  *
  * @module
  */
+import { fileURLToPath } from "node:url";
 import { BOUND } from "./tools.ts";
 
-const PROGRAM = new URL("./holder_program.ts", import.meta.url).pathname;
+const PROGRAM = fileURLToPath(new URL("./holder_program.ts", import.meta.url));
 
 /** A process that holds a lock. */
 export interface HolderProcess extends AsyncDisposable {

@@ -8,10 +8,11 @@
  * @module
  */
 import { equal } from "node:assert/strict";
+import { fileURLToPath } from "node:url";
 import { eventually } from "./eventually.ts";
 import { NetSpaces, NO_SPACES } from "./net_spaces.ts";
 
-const ROOT = new URL("../../", import.meta.url).pathname;
+const ROOT = fileURLToPath(new URL("../../", import.meta.url));
 const SYSTEMD = "/usr/lib/systemd/systemd";
 /** Longest start that ends, in milliseconds. */
 const START_MS = 60_000;

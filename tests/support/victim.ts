@@ -4,11 +4,12 @@
  *
  * @module
  */
+import { fileURLToPath } from "node:url";
 import { Libc } from "../../ffi/libc.ts";
 import { eventually } from "./eventually.ts";
 import { BOUND } from "./tools.ts";
 
-const PROGRAM = new URL("./victim_program.ts", import.meta.url).pathname;
+const PROGRAM = fileURLToPath(new URL("./victim_program.ts", import.meta.url));
 
 /** What a victim says. */
 interface Word {

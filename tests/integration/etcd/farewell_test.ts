@@ -1,6 +1,7 @@
 import { deepEqual } from "node:assert/strict";
+import { fileURLToPath } from "node:url";
 
-const PROGRAM = new URL("../../support/farewell_program.ts", import.meta.url).pathname;
+const PROGRAM = fileURLToPath(new URL("../../support/farewell_program.ts", import.meta.url));
 /** The runtime survives what this is about in two of three cases. */
 const TIMES = 12;
 

@@ -1,13 +1,14 @@
 // What M. Kleppmann tells in "How to do distributed locking" (2016): a holder is paused between its look at
 // the lock and its write.
 import { equal, ok } from "node:assert/strict";
+import { fileURLToPath } from "node:url";
 import { SqliteFence } from "../../../examples/fencing/sqlite.ts";
 import { connect } from "../../../mod.ts";
 import { startDaemon, temporaryDirectory } from "../../support/daemon.ts";
 import { within } from "../../support/eventually.ts";
 import { openValue, readValue } from "../../support/fencing/sqlite_value.ts";
 
-const PROGRAM = new URL("../../support/fencing/late_writer.ts", import.meta.url).pathname;
+const PROGRAM = fileURLToPath(new URL("../../support/fencing/late_writer.ts", import.meta.url));
 const TTL_MS = 1_000;
 
 /** What becomes of the value when the late writer writes in that way. */

@@ -6,10 +6,11 @@
  * @module
  */
 import { equal } from "node:assert/strict";
+import { fileURLToPath } from "node:url";
 import { type DaemonProcess, startDaemonProcess } from "../../support/daemon.ts";
 import { eventually } from "../../support/eventually.ts";
 
-const MAIN = new URL("../../../server/main.ts", import.meta.url).pathname;
+const MAIN = fileURLToPath(new URL("../../../server/main.ts", import.meta.url));
 
 /** A host. */
 export type Host = "a" | "b";

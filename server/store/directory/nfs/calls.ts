@@ -7,6 +7,7 @@
  *
  * @module
  */
+import { fileURLToPath } from "node:url";
 import type { Fault } from "../../../../client/protocol/codes.ts";
 import type { Party, ValueBlock } from "../../../../client/protocol/messages.ts";
 import type { Mode } from "../../../../client/protocol/modes.ts";
@@ -153,8 +154,8 @@ const WORKER = new URL("./claim_worker.ts", import.meta.url);
 /** Throws a `Deno.errors.NotCapable` when this program may not start workers, whose files it has to read. */
 export function checkWorkersAllowed(): void {
   if (Deno.build.standalone) return;
-  if (Deno.permissions.querySync({ name: "read", path: WORKER.pathname }).state === "granted") return;
-  const program = new URL("../../../../", import.meta.url).pathname;
+  if (Deno.permissions.querySync({ name: "read", path: fileURLToPath(WORKER) }).state === "granted") return;
+  const program = fileURLToPath(new URL("../../../../", import.meta.url));
   throw new Deno.errors.NotCapable(
     `Cannot serve a directory on NFS: no permission to read the program for its workers, start with --allow-read=…,${program}`,
   );
