@@ -78,7 +78,9 @@ export class TextConversation implements Conversation, SessionListener {
   readonly #held = new Map<string, Held>();
   /** Waiting names, with the ids of their acquires. */
   readonly #waits = new Map<string, number>();
-  /** Set while a command waits for the answer to a TRY of its lock: no further one is read until then. */
+  /** Unanswered ON and TRY of held names, by these: if the lock has just ended, they acquire it anew. */
+  readonly #retaken = new Map<string, { readonly request: number; readonly command: TextCommand }>();
+  /** Set while a command waits for the answer to another one for its lock: no further one is read. */
   #behind:
     | (PromiseWithResolvers<void> & { readonly request: number; readonly command: TextCommand })
     | undefined;
@@ -154,16 +156,33 @@ export class TextConversation implements Conversation, SessionListener {
     this.#keepBooks(effect);
     const asked = "request" in effect ? this.#asked.get(effect.request) : undefined;
     const line = asked && lineFor(effect, asked);
-    if (line === undefined || !("request" in effect)) return;
-    this.#asked.delete(effect.request);
-    this.#wire.send(line);
-    const behind = this.#behind;
-    if (behind?.request !== effect.request) return;
+    if (!asked || line === undefined || !("request" in effect)) return;
+    const { request } = effect;
+    const isRetaken = this.#retaken.get(asked.lock)?.request === request;
+    const isAnew = isRetaken && effect.type === "refused" && effect.code === "NOT_HELD";
+    if (!isAnew) {
+      if (isRetaken) this.#retaken.delete(asked.lock);
+      this.#asked.delete(request);
+      this.#wire.send(line);
+    }
     // In a turn of its own, since the store must not be called back now.
-    void this.#wire.answer(() => {
-      this.#behind = undefined;
-      if (this.#session) this.#carryOut(this.#session, behind.command);
-    }).then(behind.resolve);
+    if (isAnew || this.#behind?.request === request) void this.#wire.answer(() => this.#goOn(request, asked));
+  }
+
+  /** Carries out what has waited for the answer to a request. */
+  #goOn(request: number, { lock }: Asked): void {
+    const retaken = this.#retaken.get(lock);
+    if (retaken?.request === request) {
+      this.#retaken.delete(lock);
+      this.#asked.delete(request);
+      this.#held.delete(lock);
+      if (this.#session) this.#acquire(this.#session, retaken.command);
+    }
+    const behind = this.#behind;
+    if (behind?.request !== request) return;
+    this.#behind = undefined;
+    if (this.#session) this.#carryOut(this.#session, behind.command);
+    behind.resolve();
   }
 
   hangUp(): void {
@@ -184,6 +203,8 @@ export class TextConversation implements Conversation, SessionListener {
   #carryOut(session: Session, command: TextCommand): void {
     const { verb, nonce, lock, fence } = command;
     const held = this.#held.get(lock);
+    const retaken = this.#retaken.get(lock);
+    if (retaken) return this.#waitBehind(retaken.request, command);
     switch (verb) {
       case "AUTH":
         return this.#authenticate(command);
@@ -232,8 +253,7 @@ export class TextConversation implements Conversation, SessionListener {
     const { verb, nonce, lock, timeoutMs: ttl } = command;
     const request = this.#waits.get(lock);
     if (request !== undefined && this.#asked.get(request)?.verb === "TRY") {
-      this.#behind = { ...Promise.withResolvers<void>(), request, command };
-      return;
+      return this.#waitBehind(request, command);
     }
     if (request !== undefined) {
       const message = `Cannot wait for ${lock}: the connection does so already`;
@@ -247,8 +267,14 @@ export class TextConversation implements Conversation, SessionListener {
     session.do({ id, op: "acquire", names: [lock], mode: "EX", wait, ttl, owner: OWNER });
   }
 
+  #waitBehind(request: number, command: TextCommand): void {
+    this.#behind = { ...Promise.withResolvers<void>(), request, command };
+  }
+
   #renew(session: Session, command: TextCommand, { lock, fence }: Held): void {
-    session.do({ id: this.#ask(command, fence), op: "renew", lock, ttl: command.timeoutMs });
+    const id = this.#ask(command, fence);
+    if (command.verb !== "REFRESH") this.#retaken.set(command.lock, { request: id, command });
+    session.do({ id, op: "renew", lock, ttl: command.timeoutMs });
   }
 
   #giveBack(session: Session, command: TextCommand, held: Held | undefined): void {

@@ -1,7 +1,9 @@
 // The rules of docs/dialects.md section 1, over real sockets against a real daemon.
 import { deepEqual, match } from "node:assert/strict";
+import { connect } from "../../client/mod.ts";
 import { startDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
+import { FakeEtcd } from "../support/fake_etcd.ts";
 import { input, overTcp } from "../support/hostile_input.ts";
 import { randomFrom } from "../support/random.ts";
 import { LinePeer, testScenarios } from "./scenario.ts";
@@ -38,6 +40,27 @@ for (const store of ["a directory", "etcd"]) {
     deepEqual([await two.hear(), await two.hear()], ["NO n1", `LOCK n3 ${fence}`]);
     await one.say(one.encode("OFF a n4"), "whole");
     match(await two.hear() ?? "", /^GIVE n2 \d+$/);
+  });
+}
+
+for (const [verb, isGivenBack] of [["ON", false], ["TRY", false], ["ON", true]] as const) {
+  Deno.test(`[T-6] ${verb} of a lock that is just being broken acquires it anew (OFF follows: ${isGivenBack})`, async () => {
+    const etcd = new FakeEtcd();
+    await using daemon = await startOnEtcd({ etcd });
+    await using other = await startOnEtcd({ etcd, run: "other" });
+    await using breaker = await connect(other.url);
+    using peer = new LinePeer(await Deno.connect({ port: daemon.tcpPort }));
+    await peer.say(peer.encode("ON a 60000 n1"), "whole");
+    const token = Number((await peer.hear())?.split(" ")[2]);
+    await breaker.who("a");
+    // The first daemon does not hear of the break.
+    etcd.deaf = 0;
+    await breaker.break("a", { token, reason: "test" });
+    await peer.say(peer.encode(`${verb} a 70000 n2${isGivenBack ? "\nOFF a n3" : ""}`), "whole");
+    const [answer, nonce, fence] = (await peer.hear() ?? "").split(" ");
+    if (isGivenBack) deepEqual(await peer.hear(), "NO n3");
+    else deepEqual([answer, nonce, Number(fence) > token], ["GIVE", "n2", true]);
+    deepEqual((await breaker.who("a")).held.map(({ token }) => `${token}`), isGivenBack ? [] : [fence]);
   });
 }
 
