@@ -203,6 +203,8 @@ const SCANNED_PER_LOOK = 20_000;
  * quarters: more than a session needs to renew all the locks at once that it may have by default.
  */
 const UNANSWERED_MAX = 40_000;
+/** Requests that have this many keys in their way are sent one at a time: etcd reads 400 in a millisecond. */
+const CROWD_MIN = 250;
 /** How long a command about a lock waits for its turn, in milliseconds: later tasks are kept until then. */
 const TURN_MS_MAX = 60_000;
 
@@ -326,7 +328,9 @@ export class EtcdStore implements Store {
     if (waitMs === 0) this.#count(session, request);
     // Requests that will wait are sent in the order of their arrival, even if they do not conflict.
     const willWait = waitMs > 0 && this.#freeNames(request).length < request.enough;
-    const sending = { names: request.names, mode: willWait ? "EX" : mode, paths: wanted.paths } as const;
+    const isAlone = this.#isCrowded(request);
+    const paths = isAlone ? undefined : wanted.paths;
+    const sending = { names: request.names, mode: willWait || isAlone ? "EX" : mode, paths } as const;
     const turn = this.#order.enter(sending);
     this.#sessions.begin(session);
     request.pending = Promise.resolve(turn);
@@ -335,13 +339,23 @@ export class EtcdStore implements Store {
       request.sending = undefined;
       try {
         // A try takes no place in a queue, so later requests need not wait for its answer.
-        if (waitMs === 0) this.#order.leave(sending);
+        if (waitMs === 0 && !isAlone) this.#order.leave(sending);
         if (request.enough < request.places.length) await this.#askForAny(request);
         else await this.#ask(request, request.names);
       } finally {
         this.#order.leave(sending);
       }
     });
+  }
+
+  /** Whether very many keys may be in the way of a request: etcd reads them all to refuse it. */
+  #isCrowded({ names, wanted }: LocalRequest): boolean {
+    let keys = 0;
+    for (const name of names) {
+      const resource = this.#mirror.resources.get(name);
+      if (resource?.blocks(modeAt(wanted, name))) keys += resource.held.size + resource.waiting;
+    }
+    return keys >= CROWD_MIN;
   }
 
   /** Returns the names of a request at which nothing is in its way, as far as the mirror knows. */
@@ -625,14 +639,15 @@ export class EtcdStore implements Store {
     const earlier = new Set(locks.map(({ releasedWithAll }) => releasedWithAll));
     const rest = locks.filter(({ releasedWithAll }) => !releasedWithAll);
     const { held = [], spared = [] } = Object.groupBy(rest, ({ id }) => stays?.(id) ? "spared" : "held");
+    // The notes that others are kept. One promise for all: each copy of this command spares every lock.
+    const noted = spared[0]?.session.pending;
     const release = async () => {
       const groups: Promise<number>[] = [];
       for (const locks of this.#grouped(held)) {
         groups.push(this.#freeTogether(locks, groups.at(-RELEASES_MAX)));
       }
       const released = await Promise.all(groups);
-      // The notes that others are kept.
-      await Promise.all([...spared.map(({ pending }) => pending), ...earlier]);
+      await Promise.all([noted, ...earlier]);
       const count = released.reduce((sum, each) => sum + each, kept);
       this.#give(reply, { type: "released-all", session, request, locks: count });
     };

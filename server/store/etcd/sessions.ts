@@ -50,8 +50,11 @@ export const ANSWER_MS = 5_000;
 const MARGIN = 0.05;
 /** Upper limit of the random ids of leases: the greatest safe integer of JavaScript. */
 const LEASE_ID_MAX = Number.MAX_SAFE_INTEGER;
-/** Leases with this many names are revoked one at a time: etcd answers nothing else meanwhile. */
-const LARGE_NAMES_MIN = 500;
+/**
+ * Leases with this many names are revoked one at a time: etcd answers nothing else meanwhile, and of smaller
+ * ones it may get a hundred at once.
+ */
+const LARGE_NAMES_MIN = 32;
 
 /** See the diagram above. */
 export type SessionStage = "local" | "opening" | "active" | "suspended" | "over";
@@ -195,14 +198,14 @@ export class EtcdSessions {
   readonly #work: BackgroundWork;
   readonly #listener: SessionsListener;
   readonly #limiter: CallLimiter;
+  /** For the ends of the leases of large sessions. */
+  readonly #oneAtATime: CallLimiter;
   readonly #leases: LeaseRenewal;
   /** Those that have ended here, and not yet in etcd. */
   readonly #ending = new Set<SessionId>();
   readonly #byLease = new Map<number, EtcdSession>();
   /** When the next session may have to be suspended, or given up. */
   #checkDueMs = Infinity;
-  /** The end of the last lease of a large session. */
-  #largeRevoked = Promise.resolve();
 
   constructor(
     options: EtcdStoreOptions,
@@ -218,6 +221,7 @@ export class EtcdSessions {
     this.#listener = listener;
     const { calls, clock, times, wake, nextLook } = options;
     this.#limiter = new CallLimiter(nextLook);
+    this.#oneAtATime = new CallLimiter(nextLook, { most: 1 });
     this.#leases = new LeaseRenewal({
       calls,
       clock,
@@ -325,7 +329,7 @@ export class EtcdSessions {
         }, session.caller);
         const entry = outcome.answers[0]?.entries[0];
         if (!entry) {
-          await (isLarge ? this.#largeRevoked = this.#largeRevoked.then(revoke, revoke) : revoke());
+          await (isLarge ? this.#oneAtATime.run(revoke, session.caller) : revoke());
           return undefined;
         }
         // It must not be ended here.

@@ -1041,7 +1041,7 @@ Deno.test("[P-86] EtcdStore revokes the leases of large sessions one at a time",
   const [store, sessions] = [stage.stores[0]!, ["a", "b", "c"] as SessionId[]];
   for (const session of sessions) {
     store.openSession(session, undefined, 0);
-    for (let request = 1; request <= 25; request++) {
+    for (let request = 1; request <= 2; request++) {
       const names = Array.from({ length: 20 }, (_, index) => `${session}/${request}/${index}`);
       store.acquire({ session, request, names, mode: "EX", waitMs: 0 }, 0);
     }
@@ -1050,6 +1050,27 @@ Deno.test("[P-86] EtcdStore revokes the leases of large sessions one at a time",
   await Promise.all(sessions.map((session) => store.endSession(session)));
   deepEqual([most, etcd.leases.size], [1, 0]);
 });
+
+for (const [holders, mode, isAlone] of [[300, "EX", true], [300, "CR", false], [3, "EX", false]] as const) {
+  Deno.test(`[P-86] EtcdStore sends tries one at a time that a crowd blocks (${mode}, ${holders} readers)`, async () => {
+    let [running, most] = [0, 0];
+    const quick = new FakeEtcd().calls();
+    const transact: typeof quick.transact = (transaction) => {
+      most = Math.max(most, ++running);
+      return quick.transact(transaction).finally(() => running--);
+    };
+    await using stage = new EtcdStage({ calls: () => ({ ...quick, transact }), daemons: 1 });
+    const [store, session] = [stage.stores[0]!, "a" as SessionId];
+    const wish = { session, names: ["x"], waitMs: 0 };
+    store.openSession(session, undefined, 0);
+    for (let request = 1; request <= holders; request++) store.acquire({ ...wish, request, mode: "PR" }, 0);
+    await stage.settle();
+    most = stage.effects.length = 0;
+    for (let request = 1_000; request < 1_010; request++) store.acquire({ ...wish, request, mode }, 0);
+    await stage.settle();
+    deepEqual([most === 1, stage.effects.length], [isAlone, 10]);
+  });
+}
 
 Deno.test("[P-27] EtcdStore ends no wait early whose grant has to wait for a late lease", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
