@@ -52,6 +52,8 @@ const ROUND_MS = 5_000;
  * server is dead, or 20 s at worst.
  */
 const BESIDE_MS = 20_000;
+/** How long a daemon of a cluster tries to record a request before it refuses that, in milliseconds. */
+const RECORD_MS = 5_000;
 /** Why a search is over, and with it the other attempts. */
 const FOUND = new ConnectionError("Cannot go on with the attempt: another one has succeeded");
 
@@ -409,6 +411,8 @@ export class Failover implements SessionEvents {
     // Another daemon of the directory continues the session once this one has ended.
     const places = [home, ...servers.filter((address) => address !== home)];
     const isCluster = session.hello.guarantee === "quorum";
+    // Until the first request is recorded, others may not know the session. It would get that lock later.
+    const knownMs = this.clock.now() + (session.locks.size === 0 && !session.isIdle ? RECORD_MS : 0);
     const rounds = this.#rounds;
     // A lock may have less time than its session: pauses leave it some more attempts.
     const delayMs = (round: number) =>
@@ -426,8 +430,8 @@ export class Failover implements SessionEvents {
               await session.resume(open, signal);
             } catch (error) {
               const failure = refusal(address, error);
-              const isHome = address === home || isCluster;
-              if (failure.code === "SESSION_GONE" && isHome) session.over(failure, (error as Error).message);
+              const isFinal = address === home || (isCluster && this.clock.now() >= knownMs);
+              if (failure.code === "SESSION_GONE" && isFinal) session.over(failure, (error as Error).message);
               throw error;
             }
             search.abort(FOUND);

@@ -58,6 +58,7 @@ RESUME_SECONDS_MAX = 1.0  # longest pause between two attempts to connect
 SLICE_SECONDS = 2.0  # how often the thread reads the clock: its timers stand still while the machine sleeps
 BESIDE_SECONDS = 1.0  # after that long a silence of a server the next one is tried, too
 STOP_SECONDS = 1.0  # how long a holder that has lost its lock here has to stop before others get it
+RECORD_SECONDS = 5.0  # how long a daemon of a cluster tries to record a request before it refuses that
 INSIST_SECONDS = 30.0  # how long `Lock._insist` tries while the server's store does not answer
 TTL_MS_MIN = 100  # a shorter one is refused
 SILENT_BEATS_MAX = 3  # a server is given up after a silence of that many heartbeats [P-17]
@@ -1081,7 +1082,7 @@ class _Session:
         client = self._client
         places = [self._address, *(one for one in client._servers if one != self._address)]
         attempts: List[_Attempt] = []
-        count, next_at = 0, 0.0
+        count, next_at, began = 0, 0.0, _now()
         try:
             while True:
                 self._look_at_clocks()
@@ -1101,7 +1102,9 @@ class _Session:
                         return self._greet(attempt, fields)
                     except Exception as error:  # also any of the function for the access key
                         attempt.give_up()
-                        if self._is_final(attempt.address, error):
+                        # Until its first request is recorded, others may not know a session. It would get that lock.
+                        is_recorded = bool(self._locks) or not is_asked or _now() >= began + RECORD_SECONDS
+                        if self._is_final(attempt.address, error, is_recorded):
                             self.finish(_gone(str(error)), by_time=False)  # That is not over: as by a kick.
                         next_at = _now() + (0 if count % len(places) else _backoff(count // len(places) - 1))
                 elif _now() < next_at:
@@ -1129,14 +1132,14 @@ class _Session:
         refusals = [f"{server.geturl()}: {error}" for server, error in failures if isinstance(error, LockError)]
         return refusals[-1] if refusals else None
 
-    def _is_final(self, address: SplitResult, error: Exception) -> bool:
+    def _is_final(self, address: SplitResult, error: Exception, is_recorded: bool) -> bool:
         """Notes why a server could not be reached. Tells whether it is in vain to go on."""
         # A refusal says more than a later silence, as of an attempt that is cut short.
         if isinstance(error, LockError) or not isinstance(self.failures.get(address), LockError):
             self.failures[address] = error
         if self.hello:
             # Any daemon of a cluster can go on with the session, and of a directory when this one has ended.
-            is_known = address == self._address or self.hello["guarantee"] == "quorum"
+            is_known = address == self._address or (self.hello["guarantee"] == "quorum" and is_recorded)
             return getattr(error, "code", "") == "SESSION_GONE" and is_known
         # A client that was accepted before goes on: its access key may be in renewal, or a proxy answers for the
         # server. Only that itself can say that it is unsupported; what `_dial` found has a cause.

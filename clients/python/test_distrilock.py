@@ -793,14 +793,14 @@ class ClientTest(unittest.TestCase):
 class FakeServer:
     """A daemon for one connection, which says of itself what a test wants, and grants everything."""
 
-    def __init__(self, hello: Dict[str, Any]) -> None:
+    def __init__(self, hello: Dict[str, Any], port: int = 0) -> None:
         self.hello = hello
         self.heard: "queue.SimpleQueue[str]" = queue.SimpleQueue()
         self.is_silent = False
         self.answers: Dict[str, Dict[str, Any]] = {}  # by operation, in place of the usual ones
         # Called before an operation is answered. May return the code of a refusal.
         self.before: Dict[str, Callable[[], Optional[str]]] = {}
-        self.listener = socket.create_server(("127.0.0.1", 0))
+        self.listener = socket.create_server(("127.0.0.1", port))
         self.url = f"distrilock://127.0.0.1:{self.listener.getsockname()[1]}"
         self.thread = threading.Thread(target=self.serve)
         self.thread.start()
@@ -813,7 +813,7 @@ class FakeServer:
         # A client may leave before it has read an answer.
         with contextlib.suppress(ConnectionError), self.listener, connection, connection.makefile("rb") as lines:
             for line in lines:
-                request = json.loads(line)
+                self.request = request = json.loads(line)
                 self.heard.put(request["op"])
                 answers = {
                     "hello": hello,
@@ -1300,6 +1300,27 @@ class SeveralDaemonsTest(unittest.TestCase):
         with FakeServer({}) as one, distrilock.connect(one.url) as client:
             one.before["release"] = hang_up
             self.assertFalse(client.acquire("a").release())
+
+    def test_session_goes_on_at_its_daemon_though_another_one_has_not_heard_of_it_yet(self) -> None:
+        hello = {"guarantee": "quorum", "grace": 60_000, "secret": "x"}
+        with FakeServer(hello) as one, FakeServer(hello) as two, contextlib.ExitStack() as later:
+
+            def hang_up() -> None:
+                one.is_silent = True
+                one.listener.close()
+                one.connection.shutdown(socket.SHUT_RDWR)
+
+            def refuse() -> str:
+                back = FakeServer({**hello, "locks": [], "waiting": [], "lost": []}, int(one.url.split(":")[2]))
+                back.before["hello"] = lambda: resumed.append(back.request.get("resume"))
+                later.enter_context(back)
+                return "SESSION_GONE"
+
+            resumed: List[object] = []
+            one.before["acquire"], two.before["hello"] = hang_up, refuse
+            with distrilock.connect([one.url, two.url]) as client:
+                client.acquire("a")
+        self.assertEqual(resumed, [{"session": "s", "secret": "x"}])
 
     def test_lock_is_converted_again_when_the_cluster_has_not_heard_of_it(self) -> None:
         hello = {"guarantee": "quorum", "grace": 60_000, "secret": "x"}

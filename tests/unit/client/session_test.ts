@@ -783,6 +783,39 @@ Deno.test("Client goes on with its session at another server when that lives in 
   await client.close();
 });
 
+for (const isBack of [true, false]) {
+  Deno.test(`[P-15] Client waits for a daemon that may yet record its first request (it is back: ${isBack})`, async () => {
+    const opened = await openClient({ grace: 60_000, reconnect: true }, TWO, { guarantee: "quorum" });
+    const { client, network, clock, server } = opened;
+    const acquiring = client.acquire("a");
+    const { id } = server.take("acquire");
+    network.faults.set("one", REFUSED);
+    server.cut();
+    const nextHello = async () => {
+      for (const last = network.server; network.server === last;) await clock.advance(10);
+      await settle();
+      return network.server.received[0] as { id: number; resume?: unknown };
+    };
+    const cutMs = clock.now();
+    let hello = await nextHello();
+    while (hello.resume && network.dialled.at(-1)?.address === "two") {
+      if (isBack) network.faults.clear();
+      network.server.refuse(network.server.take("hello").id, "SESSION_GONE");
+      hello = await nextHello();
+    }
+    equal(hello.resume !== undefined, isBack);
+    ok(isBack || (clock.now() - cutMs >= 5_000 && clock.now() - cutMs < 7_000));
+    const resumed = { resumed: true, grace: 60_000, locks: [], waiting: [], lost: [] } as const;
+    network.server.welcome({ guarantee: "quorum", ...(isBack ? resumed : { session: "s2" }) });
+    await settle();
+    const asked = network.server.take("acquire");
+    ok(!isBack || asked.id === id);
+    network.server.grant(asked);
+    equal((await acquiring).session, isBack ? "s1" : "s2");
+    await client.close();
+  });
+}
+
 Deno.test("[P-15] Client resumes a session of a cluster that seems to have nothing, and cancels what that still has", async () => {
   const opened = await openClient({ grace: GRACE_MS, reconnect: true }, TWO, { guarantee: "quorum" });
   const { client, network, clock, server } = opened;
