@@ -85,8 +85,10 @@ export interface ConnectOptions {
   readonly webSocket?: WebSocketMaker | undefined;
 }
 
-/** Replacements for parts of the runtime, for tests. */
+/** What only the command line needs, and replacements for parts of the runtime, for tests. */
 export interface ConnectParts {
+  /** The client only asks, so a daemon that drains accepts it. */
+  readonly visit: true | undefined;
   readonly dial: Dial;
   readonly clock: Clock;
   readonly random: () => number;
@@ -144,7 +146,7 @@ export async function connectWith(
     dial: parts.dial ?? dial,
     clock,
     random: parts.random ?? Math.random,
-    introduction: { client: { name, host, pid }, accessKey, graceMs: grace },
+    introduction: { client: { name, host, pid }, accessKey, graceMs: grace, visit: parts.visit },
     connectTimeoutMs,
     reconnect,
     onClosed: end,

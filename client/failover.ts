@@ -65,7 +65,7 @@ export interface FailoverOptions {
   /** Returns a random number from 0 to 1. */
   readonly random: () => number;
   /** What each session tells its server about the client. */
-  readonly introduction: Pick<SessionOptions, "client" | "accessKey" | "graceMs">;
+  readonly introduction: Pick<SessionOptions, "client" | "accessKey" | "graceMs" | "visit">;
   /** Time limit for all servers together to answer, in milliseconds. */
   readonly connectTimeoutMs: number;
   /** False: the client ends with its first session. */

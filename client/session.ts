@@ -46,6 +46,8 @@ export interface SessionOptions {
   readonly accessKey?: AccessKey | undefined;
   /** How long the session should outlive a connection, in milliseconds; undefined = not at all. */
   readonly graceMs?: number | undefined;
+  /** Whether the client only asks, so that a daemon which drains accepts it. */
+  readonly visit?: true | undefined;
   readonly clock: Clock;
   readonly events: SessionEvents;
 }
@@ -107,8 +109,8 @@ export class Session implements ConnectionListener, LockSession {
     signal: AbortSignal,
   ): Promise<Session> {
     const session = new Session(options);
-    const { client, graceMs: grace } = options;
-    await session.#greet(openTransport, { client, grace }, signal);
+    const { client, graceMs: grace, visit } = options;
+    await session.#greet(openTransport, { client, grace, visit }, signal);
     return session;
   }
 

@@ -172,7 +172,7 @@ export async function value(words: Words): Promise<number> {
   if (words.text("wait") !== undefined || words.has("no-wait")) {
     throw new UsageError("Cannot wait for a value: it is read at once, -n and -w are for setting one");
   }
-  const read = await withClient(words, (client) => readValue(client, name));
+  const read = await withClient(words, (client) => readValue(client, name), { locks: true });
   // An empty text removes the value.
   const found = read?.valid && read.text === "" ? undefined : read;
   await printResult(words, found ?? null, () => found === undefined ? "" : `${found.text}\n`);
@@ -201,7 +201,7 @@ async function setValue(name: string, text: string, words: Words): Promise<numbe
   }
   await withClient(words, async (client) => {
     await client.request(name, { mode: "PW", wait, reason: "value" }, (lock) => lock.setValue(text));
-  });
+  }, { locks: true });
   return EXIT_CODES.ok;
 }
 
@@ -210,7 +210,7 @@ export async function verify(words: Words): Promise<number> {
   const locks = readKnownLocks(words);
   const servers = readServers(words);
   // A job must not fail for a restart that its lock survives.
-  return await withClientOf(servers, { reconnect: true }, async (client) => {
+  return await withClientOf(servers, { reconnect: true, visit: true }, async (client) => {
     // Of what another daemon of a directory holds, one holder is shown at most.
     const others = client.guarantee !== "quorum" && servers.addresses.length > 1 ? servers.addresses : [];
     for (const lock of locks) {
@@ -246,7 +246,7 @@ interface KnownLock {
 async function isHeldAt(servers: Servers, address: URL, lock: KnownLock): Promise<boolean | undefined> {
   const server = { ...servers, addresses: [address], connectTimeoutMs: ASK_MS };
   try {
-    return await withClientOf(server, { reconnect: false }, (client) => isHeld(client, lock));
+    return await withClientOf(server, { reconnect: false, visit: true }, (client) => isHeld(client, lock));
   } catch (error) {
     if (!(error instanceof LockError)) throw error;
     tell(error.message);

@@ -9,7 +9,7 @@ import { resolve } from "node:path";
 import { isatty } from "node:tty";
 import { parseAddress } from "../address.ts";
 import type { Client } from "../client.ts";
-import { connect, type ConnectOptions } from "../connect.ts";
+import { type ConnectOptions, connectWith } from "../connect.ts";
 import { LockError } from "../errors.ts";
 import { textFault } from "../protocol/text.ts";
 import { UsageError, type Words } from "./command.ts";
@@ -27,9 +27,17 @@ const SILENCE_MS = 1_000;
  */
 const FAREWELL_MS = 1_000;
 
-/** Connects with the common options, runs `body`, and closes the connection in any case. */
-export async function withClient<T>(words: Words, body: (client: Client) => Promise<T>): Promise<T> {
-  return await withClientOf(readServers(words), { reconnect: false, connectTimeoutMs: ASK_MS }, body);
+/**
+ * Connects with the common options, runs `body`, and closes the connection in any case. Unless it `locks`,
+ * a daemon that drains will do.
+ */
+export async function withClient<T>(
+  words: Words,
+  body: (client: Client) => Promise<T>,
+  { locks = false } = {},
+): Promise<T> {
+  const options = { reconnect: false, connectTimeoutMs: ASK_MS, visit: !locks };
+  return await withClientOf(readServers(words), options, body);
 }
 
 /**
@@ -38,7 +46,9 @@ export async function withClient<T>(words: Words, body: (client: Client) => Prom
  */
 export const REACH_MS = 60_000;
 
-type ClientOptions = Pick<ConnectOptions, "grace" | "reconnect" | "signal" | "connectTimeoutMs">;
+type ClientOptions = Pick<ConnectOptions, "grace" | "reconnect" | "signal" | "connectTimeoutMs"> & {
+  readonly visit?: boolean;
+};
 
 /** Does the same with parsed options, and further ones of the client. */
 export async function withClientOf<T>(
@@ -57,7 +67,7 @@ export async function withClientOf<T>(
 /** Connects, and tells the daemon about this process. */
 export async function connectTo(
   { addresses, accessKey, ca, connectTimeoutMs }: Servers,
-  options: ClientOptions,
+  { visit, ...options }: ClientOptions,
 ): Promise<Client> {
   const host = hostname();
   // Others are told whom to ask.
@@ -68,7 +78,7 @@ export async function connectTo(
   const tellSilence = () => tell(`no daemon answers yet at ${where}, still trying`);
   const silence = isTold ? setTimeout(tellSilence, SILENCE_MS) : undefined;
   try {
-    return await connect(addresses, {
+    return await connectWith(addresses, {
       name: textFault(name) === undefined ? name : "distrilock",
       host: textFault(host) === undefined ? host : undefined,
       pid: process.pid,
@@ -76,7 +86,7 @@ export async function connectTo(
       ca,
       ...options,
       connectTimeoutMs: connectTimeoutMs ?? options.connectTimeoutMs ?? REACH_MS,
-    });
+    }, { visit: visit || undefined });
   } finally {
     clearTimeout(silence);
   }

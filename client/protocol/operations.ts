@@ -61,6 +61,8 @@ export const OPERATIONS = {
       grace: "grace?",
       /** The session to resume; then `client` and `grace` must be absent. */
       resume: "resume?",
+      /** The client has come to ask, not to lock: a daemon that drains accepts it, too. */
+      visit: "flag?",
     },
     answer: {
       version: "count",

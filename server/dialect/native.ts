@@ -143,7 +143,7 @@ export class NativeConversation implements Conversation, SessionListener {
     this.#wire.close(reason === undefined ? CLOSE.goingAway : CLOSE.policy);
   }
 
-  #hello({ id, version, accessKey, client, grace, resume }: Checked<"hello">): void {
+  #hello({ id, version, accessKey, client, grace, resume, visit }: Checked<"hello">): void {
     if (version !== PROTOCOL_VERSION) {
       const message = `Cannot speak version ${version}: this server speaks ${PROTOCOL_VERSION}`;
       this.#refuse(id, "UNSUPPORTED", message);
@@ -163,7 +163,7 @@ export class NativeConversation implements Conversation, SessionListener {
       return this.#wire.close(CLOSE.policy);
     }
     if (resume) return this.#resume(id, resume, access);
-    const refusal = sessions.refusal(sessions.graceFor(grace), access.account);
+    const refusal = sessions.refusal(sessions.graceFor(grace), access.account, visit);
     if (refusal) {
       this.#refuse(id, refusal.code, refusal.message);
       // The client may try again without a grace; but a draining daemon accepts no session at all.
@@ -171,7 +171,8 @@ export class NativeConversation implements Conversation, SessionListener {
     }
     const { transport } = this.#wire;
     const profile = profileAt(this.#wire, client);
-    const session = this.#session = sessions.open(this, profile, { access, graceMs: grace, transport });
+    const options = { access, graceMs: grace, transport, isVisit: visit };
+    const session = this.#session = sessions.open(this, profile, options);
     if (session) this.#welcome(id, session, { secret: session.secret?.tell() });
   }
 

@@ -110,6 +110,8 @@ export class Sessions {
   #isFinal = false;
   /** Sessions that came from another daemon during a drain: that one may be back, and continue them. */
   readonly #guests = new WeakSet<Session>();
+  /** Sessions that were opened during a drain, to ask: it only waits for their answers. */
+  readonly #visitors = new WeakSet<Session>();
   /** Whether the daemon stops, and has left its sessions to the next one. */
   #hasHungUp = false;
   /** The time of the current command: all its effects happen at that time. */
@@ -199,8 +201,8 @@ export class Sessions {
    * Returns why an account cannot open a session with that grace now, or undefined. To make room for a grace
    * it ends detached sessions without locks and waits.
    */
-  refusal(graceMs = 0, account = OPEN_ACCESS.account): Fault | undefined {
-    if (this.draining) {
+  refusal(graceMs = 0, account = OPEN_ACCESS.account, isVisit = false): Fault | undefined {
+    if (this.draining && !(isVisit && graceMs === 0 && !this.#hasHungUp)) {
       return { code: "DRAINING", message: "Cannot open a session: the daemon leaves service" };
     }
     // Checked only here: a promised grace is kept, so there can be more detached sessions, up to the number
@@ -227,10 +229,10 @@ export class Sessions {
   open(
     listener: SessionListener,
     client: ClientProfile | undefined,
-    { access, graceMs: wishedMs, transport = "tcp", id: wishedId }: OpenOptions,
+    { access, graceMs: wishedMs, transport = "tcp", id: wishedId, isVisit }: OpenOptions,
   ): Session | undefined {
     const graceMs = this.graceFor(wishedMs);
-    if (this.refusal(graceMs, access.account)) return undefined;
+    if (this.refusal(graceMs, access.account, isVisit)) return undefined;
     const { newId, newSecret } = this.#options;
     const id = wishedId as SessionId | undefined;
     // A session that has ended may have locks that are kept.
@@ -246,6 +248,7 @@ export class Sessions {
       sinceMs: this.clock.now(),
       lastAttempt: 0,
     }, this);
+    if (this.draining) this.#visitors.add(session);
     this.counts.opened++;
     this.#sessions.set(session.id, session);
     const terms = {
@@ -489,6 +492,11 @@ export class Sessions {
     this.#hasHungUp ||= whom !== "idle";
     let remaining = 0;
     for (const session of [...this.#sessions.values()]) {
+      if (whom === "idle" && this.#visitors.has(session)) {
+        // Its break may have ended the last lock.
+        if (this.store.owesAnswer?.(session.id)) remaining++;
+        continue;
+      }
       const isToStay = this.staysToTheEnd(session);
       const isNext = whom === "idle"
         ? this.#usedBy(session) === 0 && !isToStay
@@ -665,6 +673,8 @@ export interface OpenOptions {
   readonly graceMs?: number | undefined;
   /** The kind of its connection, for people. */
   readonly transport?: string;
+  /** Whether its client has come to ask, and is accepted during a drain. */
+  readonly isVisit?: boolean | undefined;
   /** Its id, if that is not in use; absent: a new one. */
   readonly id?: string | undefined;
 }

@@ -150,6 +150,8 @@ export interface Store {
   knownValue(name: string): ValueBlock | undefined;
   /** Returns their numbers. */
   countsOf(session: SessionId): { readonly locks: number; readonly waits: number };
+  /** Whether a command of a session that waits for no lock is unanswered; absent: never. */
+  owesAnswer?(session: SessionId): boolean;
 
   /**
    * Registers a session. Answered by no effect: a store that needs time for it queues the session's commands

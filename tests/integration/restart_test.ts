@@ -10,6 +10,7 @@ import {
   scrapeLocks,
   startDaemon,
   startDaemonProcess,
+  startOnEtcd,
   temporaryDirectory,
 } from "../support/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";
@@ -671,6 +672,27 @@ Deno.test("[I-18] a job is not ended for the drain of a daemon at which it holds
   equal((await job.status).code, 0, job.errors);
   ok(job.errors.includes(home.url) && !job.errors.includes(other.url), job.errors);
 });
+
+for (const store of ["a directory", "etcd"]) {
+  Deno.test(`[P-51] commands that lock nothing work during a drain, which does not wait for them (${store})`, async () => {
+    using directory = temporaryDirectory();
+    await using daemon = await (store === "etcd" ? startOnEtcd({}) : startDaemon(directory.path));
+    await using holder = await connectRaw(daemon, "tcp");
+    const { token } = await holder.ask({ id: 2, op: "acquire", name: "job" });
+    const run = async (...words: string[]) => {
+      await using command = startCommand(daemon.url, words);
+      return (await command.status).code;
+    };
+    equal(await run("drain"), 0);
+    const asks = [["verify", "job", `--token=${token}`], ["ls"], ["who", "job"], ["status"], ["drain"]];
+    deepEqual(await Promise.all(asks.map((words) => run(...words))), [0, 0, 0, 0, 0]);
+    await using visitor = await connectRaw(daemon, "tcp", { hello: false });
+    equal((await visitor.ask({ id: 1, op: "hello", version: 1, visit: true })).ok, true);
+    equal((await visitor.ask({ id: 2, op: "acquire", name: "other" })).error.code, "DRAINING");
+    equal(await run("break", "job", `--token=${token}`, "--reason=test"), 0);
+    await within("the end of the daemon", daemon.daemon.stopped);
+  });
+}
 
 Deno.test("[I-18] verify waits for the next daemon, and finds there the lock of a client that is not back yet", async () => {
   using directory = temporaryDirectory();

@@ -1645,6 +1645,10 @@ export class EtcdStore implements Store {
     return this.available ? this.#mirror.blockOf(name) : undefined;
   }
 
+  owesAnswer(id: SessionId): boolean {
+    return !!this.#sessions.all.get(id)?.unanswered.size;
+  }
+
   countsOf(id: SessionId): { readonly locks: number; readonly waits: number } {
     let [locks, waits] = [0, 0];
     for (const { state, conversion } of this.#sessions.all.get(id)?.requests.values() ?? []) {
