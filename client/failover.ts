@@ -416,7 +416,7 @@ export class Failover implements SessionEvents {
     const rounds = this.#rounds;
     // A lock may have less time than its session: pauses leave it some more attempts.
     const delayMs = (round: number) =>
-      Math.min(this.#delayMs(round), RESUME_MS_MAX, session.locks.remainingMs() / 4);
+      Math.min(this.#delayMs(round), RESUME_MS_MAX, Math.max(session.locks.remainingMs() / 4, ROUND_MS_MIN));
     if (rounds > 0) await pause(this.clock, delayMs(rounds - 1), search.signal);
     const failures: Failures = new Map();
     for (let round = rounds;; round++) {
