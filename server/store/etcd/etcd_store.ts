@@ -203,7 +203,7 @@ const SCANNED_PER_LOOK = 20_000;
  * quarters: more than a session needs to renew all the locks at once that it may have by default.
  */
 const UNANSWERED_MAX = 40_000;
-/** Requests that have this many keys in their way are sent one at a time: etcd reads 400 in a millisecond. */
+/** A try with this many keys in its way is costly: etcd reads 400 of them in a millisecond. */
 const CROWD_MIN = 250;
 /** How long a command about a lock waits for its turn, in milliseconds: later tasks are kept until then. */
 const TURN_MS_MAX = 60_000;
@@ -245,6 +245,8 @@ export class EtcdStore implements Store {
   #breaks = 0;
   readonly #awaitedRevisions = new Set<{ readonly revision: number; readonly resolve: () => void }>();
   readonly #unanswered = new Shares("unanswered commands", UNANSWERED_MAX);
+  /** Lets each account have one costly try under way. Its names are those of accounts. */
+  readonly #costlyTries = new SendOrder();
   /** The names of the locks and waits of each account. */
   readonly #used: Shares;
   readonly #probe = batched(() => this.#isCurrent());
@@ -328,21 +330,23 @@ export class EtcdStore implements Store {
     if (waitMs === 0) this.#count(session, request);
     // Requests that will wait are sent in the order of their arrival, even if they do not conflict.
     const willWait = waitMs > 0 && this.#freeNames(request).length < request.enough;
-    const isAlone = this.#isCrowded(request);
-    const paths = isAlone ? undefined : wanted.paths;
-    const sending = { names: request.names, mode: willWait || isAlone ? "EX" : mode, paths } as const;
+    const sending = { names: request.names, mode: willWait ? "EX" : mode, paths: wanted.paths } as const;
     const turn = this.#order.enter(sending);
     this.#sessions.begin(session);
     request.pending = Promise.resolve(turn);
     if (turn) request.sending = sending;
     void this.#queue(request, async () => {
       request.sending = undefined;
+      const isCostly = waitMs === 0 && this.#isCrowded(request);
+      const costly = isCostly ? { names: [session.account], mode: "EX" } as const : undefined;
       try {
         // A try takes no place in a queue, so later requests need not wait for its answer.
-        if (waitMs === 0 && !isAlone) this.#order.leave(sending);
+        if (waitMs === 0) this.#order.leave(sending);
+        if (costly) await this.#costlyTries.enter(costly);
         if (request.enough < request.places.length) await this.#askForAny(request);
         else await this.#ask(request, request.names);
       } finally {
+        if (costly) this.#costlyTries.leave(costly);
         this.#order.leave(sending);
       }
     });

@@ -1072,6 +1072,46 @@ for (const [holders, mode, isAlone] of [[300, "EX", true], [300, "CR", false], [
   });
 }
 
+Deno.test("[P-86] EtcdStore lets no other client wait behind the tries of one at a crowd", async () => {
+  await using stage = new FakeEtcdStage({ daemons: 1 });
+  const { store, session } = askMany(stage, Array(300).fill({ names: ["x"], mode: "PR", waitMs: 0 }));
+  await stage.settle();
+  stage.effects = [];
+  const wish = { names: ["x"], mode: "EX", waitMs: 0 } as const;
+  for (let request = 1_000; request < 1_050; request++) store.acquire({ ...wish, session, request }, 0);
+  const other = "b" as SessionId;
+  store.openSession(other, undefined, 0);
+  store.acquire({ ...wish, session: other, request: 1, mode: "PR" }, 0);
+  store.acquire({ ...wish, session: other, request: 2 }, 0);
+  await stage.settle();
+  const answered = stage.effects.map(({ session }) => session);
+  deepEqual([answered.length, answered.slice(0, 25).filter((one) => one === other).length], [52, 2]);
+});
+
+Deno.test("[P-86] EtcdStore keeps little for a releaseAll that spares many busy locks, as each copy does", async () => {
+  // In a process of its own, which can collect its garbage.
+  const program = `
+    import { FakeEtcdStage } from "${import.meta.resolve("../../../../support/store_stage.ts")}";
+    await using stage = new FakeEtcdStage({ daemons: 1 });
+    const [store, session] = [stage.stores[0], "a"];
+    const used = () => (gc(), gc(), Deno.memoryUsage().heapUsed);
+    store.openSession(session, undefined, 0);
+    for (let request = 1; request <= 500; request++) {
+      store.acquire({ session, request, names: ["x" + request], mode: "EX", waitMs: 0, ttlMs: 600_000 }, 0);
+    }
+    await stage.settle();
+    for (let lock = 1; lock <= 500; lock++) store.renew({ session, request: 500 + lock, lock });
+    const before = used();
+    for (let copy = 0; copy < 1_000; copy++) store.releaseAll(session, 2_000 + copy, 0, { stays: () => true });
+    for (let turn = 0; turn < 10; turn++) await null;
+    console.log(String(used() - before));
+    await stage.settle();`;
+  const args = ["eval", "--quiet", "--v8-flags=--expose-gc", program];
+  const { stdout, stderr } = await new Deno.Command(Deno.execPath(), { args, stdin: "null" }).output();
+  const bytes = new TextDecoder().decode(stdout);
+  ok(parseInt(bytes) < 10_000_000, `kept: ${bytes}${new TextDecoder().decode(stderr)}`);
+});
+
 Deno.test("[P-27] EtcdStore ends no wait early whose grant has to wait for a late lease", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
   await playOnStores(stage, "a 1 EX -> +a1");
