@@ -155,6 +155,9 @@ class FactReader implements Facts {
     if (node.computed || node.property.type !== "Identifier") return;
     if (node.object.type === "Identifier") this.#word(`${node.object.name}.${node.property.name}`, node);
     if (node.property.name === "only") this.#word(".only", node);
+    const isOfModule = node.object.type === "NewExpression" &&
+      this.#text.slice(...node.object.range).includes("import.meta.url");
+    if (isOfModule && node.property.name === "pathname") this.#word("the pathname of a file", node);
   }
 
   #name({ parent, range: [start] }: { parent: Node; range: Deno.lint.Range }, what: string): void {

@@ -41,6 +41,7 @@ const CONSTRUCTS: Words = {
   "declared namespace": "a file",
   "export default": "a named export",
   ".only": "deno test --filter",
+  "the pathname of a file": "fileURLToPath, since a path may have spaces",
 };
 
 // Written in halves, so that this file does not find itself.

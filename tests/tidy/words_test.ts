@@ -63,7 +63,8 @@ Deno.test("checkPurity looks at pure files only, and at their code only", () => 
 
 Deno.test("checkConstructs finds what the house does without, in tests too", () => {
   const text =
-    "const a: any = 1;\nenum B {}\nnamespace C {}\nexport default a;\nDeno.test.only(f);\n(x as any[]);";
+    "const a: any = 1;\nenum B {}\nnamespace C {}\nexport default a;\nDeno.test.only(f);\n(x as any[]);" +
+    '\nnew URL("a", import.meta.url).pathname;\nnew URL(url).pathname;';
   deepEqual(checkConstructs(plant({ "tests/unit/a_test.ts": text })), [
     "tests/unit/a_test.ts:1: the type any is banned, use unknown, or the type itself",
     "tests/unit/a_test.ts:2: enum is banned, use a union of texts, or a const object",
@@ -71,6 +72,7 @@ Deno.test("checkConstructs finds what the house does without, in tests too", () 
     "tests/unit/a_test.ts:4: export default is banned, use a named export",
     "tests/unit/a_test.ts:5: .only is banned, use deno test --filter",
     "tests/unit/a_test.ts:6: the type any is banned, use unknown, or the type itself",
+    "tests/unit/a_test.ts:7: the pathname of a file is banned, use fileURLToPath, since a path may have spaces",
   ]);
   deepEqual(
     checkConstructs(
