@@ -8,8 +8,8 @@
  * ```
  *
  * - SERVING: accepts connections, sessions and requests.
- * - DRAINING: accepts no new session, grants no new lock, and has ended all waits. Holders keep their locks
- *   until they release them, or the drain time is over.
+ * - DRAINING: accepts new sessions only for a visit, grants no new lock, and has ended all waits. Holders
+ *   keep their locks until they release them, or the drain time is over.
  * - STOPPED: no port, connection, lock, timer or file descriptor is left.
  *
  * @module

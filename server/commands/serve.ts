@@ -56,7 +56,7 @@ export async function serve(argv: readonly string[]): Promise<number> {
     const audit = openAudit(config, { log, write, libc });
     const daemon = await Daemon.start(config, {
       createApp: tracing ? tracedApp(tracing) : createApp,
-      // Only with a cluster: to load gRPC takes a quarter of the time of a start.
+      // Only with a cluster: to load gRPC would slow every start down.
       ...(config.etcd && { openEtcdStore: (await import("../store/etcd/open_store.ts")).openEtcdStore }),
       log,
       audit,
