@@ -300,7 +300,7 @@ export class Daemon {
   /** Sets the single timer for the next deadline. The work itself is done in later turns. */
   #afterTurn(): void {
     const { store, timers, sessions } = this.#opened;
-    if (this.#drained && sessions.hangUp("idle") === 0) this.#drained.resolve();
+    if (this.#drained && sessions.isDrained()) this.#drained.resolve();
     if (this.#stopped) return;
     const dueMs = Math.min(timers.nextMs(), store.nextDueMs);
     if (dueMs >= this.#timerDueMs) return;

@@ -78,6 +78,8 @@ const BRIEF_SHARE = 1 / 2;
 
 /** After this many waits, a drain leaves those of further sessions to the next turn. */
 const REFUSED_PER_TURN = 5_000;
+/** A drain looks at this many sessions per millisecond at most, on average. */
+const LOOKED_AT_PER_MS = 100;
 
 export class Sessions {
   readonly store: Store;
@@ -121,6 +123,9 @@ export class Sessions {
   /** The sessions whose waits a drain has refused, and the task for the others. */
   readonly #drained = new Set<SessionId>();
   readonly #nextRefusals: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#refuseWaits(now) };
+  /** When a drain looks for idle sessions again, and the task that causes a turn then. */
+  #nextLookMs = -Infinity;
+  readonly #nextLook: Task = { dueMs: Infinity, heapIndex: -1, run: () => {} };
 
   constructor(options: SessionsOptions) {
     this.#options = options;
@@ -477,6 +482,20 @@ export class Sessions {
     const { isShared, savesSessions } = this.store;
     const hasNext = !this.#isFinal || this.#guests.has(session);
     return session.graceMs > 0 && (isShared === true || (savesSessions === true && hasNext));
+  }
+
+  /**
+   * Disconnects the sessions without locks, and returns whether the drain has none left to wait for. Call it
+   * after each turn: with thousands of sessions, most calls only set a timer.
+   */
+  isDrained(): boolean {
+    const now = this.clock.now();
+    if (now < this.#nextLookMs) {
+      this.#options.timers.set(this.#nextLook, this.#nextLookMs);
+      return false;
+    }
+    this.#nextLookMs = now + Math.floor(this.size / LOOKED_AT_PER_MS);
+    return this.hangUp("idle") === 0;
   }
 
   /**

@@ -319,6 +319,24 @@ Deno.test("[P-51] a drain ends detached sessions that hold nothing, and keeps th
   equal(bench.sessions.hangUp("idle"), 0);
 });
 
+Deno.test("[P-86] a drain does not look at thousands of sessions after every request", () => {
+  using bench = new SessionBench();
+  const holders = Array.from({ length: 500 }, () => bench.open(new Ear()));
+  for (const holder of holders) holder.do({ id: 1, op: "acquire", names: ["x"], mode: "PR" });
+  bench.sessions.drain(30_000);
+  const locksOf = bench.store.locksOf.bind(bench.store);
+  let looks = 0;
+  bench.store.locksOf = (id) => (looks++, locksOf(id));
+  for (const holder of holders) {
+    equal(bench.sessions.isDrained(), false);
+    holder.do({ id: 2, op: "release", lock: 1 });
+  }
+  ok(looks <= 2 * holders.length, `${looks} looks`);
+  // The daemon asks again when a timer is due.
+  bench.pass(bench.timers.nextMs() - bench.nowMs);
+  deepEqual([bench.sessions.isDrained(), bench.sessions.size], [true, 0]);
+});
+
 Deno.test("[P-53] a holder that does not read, or is away, hears later of a wait for each lock", () => {
   using bench = new SessionBench();
   const ear = new Ear();
