@@ -54,6 +54,11 @@ const ROUND_MS = 5_000;
 const BESIDE_MS = 20_000;
 /** How long a daemon of a cluster tries to record a request before it refuses that, in milliseconds. */
 const RECORD_MS = 5_000;
+/**
+ * Whether this is a browser. It begins no WebSocket handshake while an earlier one with that server is
+ * unanswered (RFC 6455, 4.1).
+ */
+const IS_BROWSER = /^Mozilla/.test(globalThis.navigator?.userAgent ?? "");
 /** Why a search is over, and with it the other attempts. */
 const FOUND = new ConnectionError("Cannot go on with the attempt: another one has succeeded");
 
@@ -92,6 +97,9 @@ interface Entry {
 
 /** Why each server could not be reached, or refused the client. */
 type Failures = Map<URL, ConnectionError>;
+
+/** The attempts of a search whose transports are not open yet. */
+type Opening = Map<URL, AbortController>;
 
 interface Waiter {
   readonly turn: number;
@@ -334,6 +342,7 @@ export class Failover implements SessionEvents {
   async #search(search: AbortController, untilMs: number = Infinity): Promise<void> {
     const { servers, connectTimeoutMs } = this.#options;
     const failures: Failures = new Map();
+    const opening: Opening = new Map();
     for (
       let roundMs = connectTimeoutMs, needsStore = servers.length > 1;;
       this.#rounds++, needsStore = false
@@ -345,7 +354,7 @@ export class Failover implements SessionEvents {
         const aloneMs = Math.min(roundMs / servers.length, patienceMs);
         try {
           return await this.#attempt(
-            { address, aloneMs, search, failures },
+            { address, aloneMs, search, failures, opening },
             (open, signal) => this.#enter({ address, search, needsStore }, open, signal),
           );
         } catch (error) {
@@ -419,26 +428,32 @@ export class Failover implements SessionEvents {
       Math.min(this.#delayMs(round), RESUME_MS_MAX, Math.max(session.locks.remainingMs() / 4, ROUND_MS_MIN));
     if (rounds > 0) await pause(this.clock, delayMs(rounds - 1), search.signal);
     const failures: Failures = new Map();
+    const opening: Opening = new Map();
     for (let round = rounds;; round++) {
       for (const address of places) {
         if (session.end !== undefined) return;
         // Leaves time for a second round. When all have stood still, an answer takes a while.
         const aloneMs = Math.min(Math.max(session.remainingMs() / (places.length + 1), NEXT_MS), ROUND_MS);
         try {
-          return await this.#attempt({ address, aloneMs, search, failures }, async (open, signal) => {
-            try {
-              await session.resume(open, signal);
-            } catch (error) {
-              const failure = refusal(address, error);
-              const isFinal = address === home || (isCluster && this.clock.now() >= knownMs);
-              if (failure.code === "SESSION_GONE" && isFinal) session.over(failure, (error as Error).message);
-              throw error;
-            }
-            search.abort(FOUND);
-            entry.address = address;
-            entry.sinceMs = this.clock.now();
-            this.#tellConnected(entry, true);
-          });
+          return await this.#attempt(
+            { address, aloneMs, search, failures, opening },
+            async (open, signal) => {
+              try {
+                await session.resume(open, signal);
+              } catch (error) {
+                const failure = refusal(address, error);
+                const isFinal = address === home || (isCluster && this.clock.now() >= knownMs);
+                if (failure.code === "SESSION_GONE" && isFinal) {
+                  session.over(failure, (error as Error).message);
+                }
+                throw error;
+              }
+              search.abort(FOUND);
+              entry.address = address;
+              entry.sinceMs = this.clock.now();
+              this.#tellConnected(entry, true);
+            },
+          );
         } catch (error) {
           // An earlier attempt has succeeded, or the client is closed.
           if (search.signal.aborted) return;
@@ -463,11 +478,12 @@ export class Failover implements SessionEvents {
    * @throws the reason why the search was aborted.
    */
   async #attempt(
-    { address, aloneMs, search, failures }: {
+    { address, aloneMs, search, failures, opening }: {
       readonly address: URL;
       readonly aloneMs: number;
       readonly search: AbortController;
       readonly failures: Failures;
+      readonly opening: Opening;
     },
     work: (openTransport: OpenTransport, signal: AbortSignal) => Promise<void>,
   ): Promise<void> {
@@ -491,7 +507,8 @@ export class Failover implements SessionEvents {
     const cancel = this.clock.after(aloneMs + BESIDE_MS, () => controller.abort());
     const attempt = (async () => {
       try {
-        await work(await this.#options.dial(address, signal), signal);
+        const open = await this.#options.dial(address, signal);
+        await work(IS_BROWSER ? replacing(open, { opening, address, controller }) : open, signal);
       } catch (error) {
         throw signal.aborted ? signal.reason : fail(refusal(address, error));
       } finally {
@@ -639,6 +656,22 @@ export async function pause(clock: Clock, ms: number, signal: AbortSignal | unde
     const cancel = clock.after(ms, end);
     const unlisten = onAbort(signal, end);
   });
+}
+
+/** Opens a transport, and ends the earlier attempt that still opens one to that address. */
+function replacing(
+  open: OpenTransport,
+  { opening, address, controller }: { opening: Opening; address: URL; controller: AbortController },
+): OpenTransport {
+  return async (events) => {
+    // In this order, the look-up of the host's name can go on.
+    const transport = open(events);
+    opening.get(address)?.abort();
+    opening.set(address, controller);
+    await transport;
+    opening.delete(address);
+    return transport;
+  };
 }
 
 /** Returns what status events say about a session. */

@@ -7,6 +7,7 @@ import { equal, match, ok } from "node:assert/strict";
 import { gzipSync } from "node:zlib";
 import { connect } from "../../mod.ts";
 import { eventually, within } from "../support/eventually.ts";
+import { Relay } from "../support/relay.ts";
 import { findChromium, openBrowser } from "./browser.ts";
 import { bundle, pilotForBrowsers, suiteForBrowsers } from "./bundles.ts";
 import { openHost } from "./host.ts";
@@ -101,6 +102,24 @@ Deno.test({
     await one.close();
     ok(await within("the lock goes to the other tab", second) > first);
     equal((await observer.who("tab")).held[0]?.client?.name, "other");
+  },
+});
+
+Deno.test({
+  name: "a handshake that is never answered keeps a page neither from its daemon nor from its lock",
+  ignore,
+  async fn() {
+    await using host = await openHost(scripts);
+    await using browser = await openBrowser(chromium!);
+    const page = await browser.newPage();
+    await page.goto(host.pageUrl);
+    using relay = await Relay.open(Number(new URL(host.setting("websocket").url).port));
+    relay.mute(1);
+    await page.evaluate(`connect("ws://127.0.0.1:${relay.port}", { grace: 15000, connectTimeoutMs: 15000 })
+      .then((client) => client.acquire("tab")).then((held) => { lock = held; })`);
+    relay.mute(1);
+    relay.cut();
+    equal(await page.evaluate(`lock.verify()`), true);
   },
 });
 

@@ -10,7 +10,8 @@ export class Relay implements Disposable {
   readonly #server: Server;
   readonly #sockets = new Set<Socket>();
   readonly #farSockets = new Set<Socket>();
-  #isMute = false;
+  /** How many further connections are not passed on. */
+  #muted = 0;
   #lastWord: string | undefined;
 
   private constructor(server: Server) {
@@ -24,7 +25,7 @@ export class Relay implements Disposable {
     server.on(
       "connection",
       (near) => {
-        if (relay.#isMute) relay.#sockets.add(near.on("error", () => {}));
+        if (relay.#muted-- > 0) relay.#sockets.add(near.on("error", () => {}));
         else relay.#join(near, connect({ host: "127.0.0.1", port: targetPort, noDelay: true }));
       },
     );
@@ -48,9 +49,9 @@ export class Relay implements Disposable {
     }
   }
 
-  /** Takes connections, and passes nothing on: a host that is there and answers nobody. */
-  mute(): void {
-    this.#isMute = true;
+  /** Takes connections, and passes nothing on: a host that is there and answers nobody. Default: all. */
+  mute(connections = Infinity): void {
+    this.#muted = connections;
   }
 
   /** Passes no more answers on over a connection, once its client has sent that word. */
