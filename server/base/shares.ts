@@ -11,6 +11,11 @@
 /** The largest ratio between the units of one client and the free units. */
 const SHARE = 3;
 
+/** Whether a client that has `own` units gets one more, of `free` ones. */
+export function isWithinShare(own: number, free: number): boolean {
+  return own <= SHARE * free;
+}
+
 /**
  * Counts the units of each account.
  *
@@ -51,7 +56,7 @@ export class Shares {
     const own = this.#counts.get(account) ?? 0;
     const free = this.#most - this.#total - wanted + 1;
     if (free < 1) return `${this.#total} of ${this.#most} are taken, which is ${this.limit}`;
-    if (own + wanted - 1 <= SHARE * free) return undefined;
+    if (isWithinShare(own + wanted - 1, free)) return undefined;
     return `${account} has ${own} of ${this.#most}, which is its share of ${this.limit}`;
   }
 

@@ -25,7 +25,7 @@ import type {
 } from "../../client/protocol/messages.ts";
 import type { Mode } from "../../client/protocol/modes.ts";
 import { clientText } from "../../client/protocol/text.ts";
-import type { Shares } from "../base/shares.ts";
+import { isWithinShare, type Shares } from "../base/shares.ts";
 import type { Claims } from "./claims.ts";
 import type {
   Acquire,
@@ -418,16 +418,24 @@ export function refuseWait(
   { session, places }: LockRequest,
   limits: LockTableLimits,
 ): Fault | undefined {
-  const { queueLengthMax } = limits;
-  const resource = places.map((place) => place.resource).find(({ waiting }) => waiting >= queueLengthMax);
-  const subject = `Cannot wait for ${resource?.name ?? places[0]?.resource.name}`;
-  const refusal = refuseWaits(session, { subject, limits, names: places.length });
-  if (refusal) return refusal;
-  if (resource) {
-    return {
-      code: "QUEUE_FULL",
-      message: `${subject}: ${resource.waiting} requests do, which is queueLengthMax`,
-    };
+  const subject = `Cannot wait for ${places[0]?.resource.name}`;
+  return refuseWaits(session, { subject, limits, names: places.length }) ??
+    refuseQueues(places.map(({ resource }) => resource), session.account, limits);
+}
+
+/** Returns a refusal if one of the queues is full, or an account has its share of it. */
+export function refuseQueues(
+  resources: readonly Resource[],
+  account: string,
+  { queueLengthMax }: LockTableLimits,
+): Fault | undefined {
+  for (const { name, waiting, queue } of resources) {
+    const [own, free] = [queue?.sizeOf(account) ?? 0, queueLengthMax - waiting];
+    if (free > 0 && isWithinShare(own, free)) continue;
+    const fault = free > 0
+      ? `${account} has ${own} of ${queueLengthMax}, which is its share of queueLengthMax`
+      : `${waiting} requests do, which is queueLengthMax`;
+    return { code: "QUEUE_FULL", message: `Cannot wait for ${name}: ${fault}` };
   }
   return undefined;
 }

@@ -72,6 +72,7 @@ export class WaitQueue {
   readonly #single = listsByMode();
   readonly #several = listsByMode();
   readonly #counts: Record<Mode, number> = { NL: 0, CR: 0, CW: 0, PR: 0, PW: 0, EX: 0 };
+  readonly #accounts = new Map<string, number>();
   /** The set of modes of all waiters. */
   modes = 0;
   /** The number of waiters. */
@@ -85,6 +86,7 @@ export class WaitQueue {
     if (place.request.places.length > 1) this.severalSize++;
     this.modes |= MODE_BIT[place.mode];
     this.#counts[place.mode]++;
+    this.#countAccount(place, 1);
     this.size++;
   }
 
@@ -93,7 +95,13 @@ export class WaitQueue {
     this.#listOf(place).remove(place);
     if (place.request.places.length > 1) this.severalSize--;
     if (--this.#counts[place.mode] === 0) this.modes &= ~MODE_BIT[place.mode];
+    this.#countAccount(place, -1);
     this.size--;
+  }
+
+  /** The number of waiters of an account. */
+  sizeOf(account: string): number {
+    return this.#accounts.get(account) ?? 0;
   }
 
   /** Whether a waiter that arrived before `arrival` has a mode that conflicts with `mode`. */
@@ -164,6 +172,12 @@ export class WaitQueue {
       ahead |= MODE_BIT[mode];
       if (allConflict(this.modes, held() | ahead)) return;
     }
+  }
+
+  #countAccount({ request: { session: { account } } }: Place, change: 1 | -1): void {
+    const count = this.sizeOf(account) + change;
+    if (count > 0) this.#accounts.set(account, count);
+    else this.#accounts.delete(account);
   }
 
   #listOf(place: Place): PlaceList {

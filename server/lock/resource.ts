@@ -119,6 +119,11 @@ export class Resource {
     return this.#counts[mode];
   }
 
+  /** The number of held places whose modes are in a set. */
+  countIn(modes: number): number {
+    return MODES.reduce((sum, mode) => MODE_BIT[mode] & modes ? sum + this.#counts[mode] : sum, 0);
+  }
+
   /**
    * Yields the held places whose modes are in a set. Those in other modes cost no time: the waits that one
    * client lets end at once would otherwise delay all later deadlines.

@@ -237,7 +237,7 @@ interface Walk {
 class BlockerWalk {
   readonly #requests = new Map<Resource, Map<Mode, Walk>>();
   readonly #conversions = new Map<Resource, Map<Mode, Walk>>();
-  /** How many places were looked at. */
+  /** How many places were looked at. Locks and waits in compatible modes cost no time, and do not count. */
   count = 0;
 
   /**
@@ -252,10 +252,10 @@ class BlockerWalk {
   *#ofPlace({ resource, mode, request }: Place): Generator<Place> {
     const walks = this.#requests.getOrInsertComputed(resource, () => new Map());
     const isFirst = !walks.has(mode);
-    const walk = walks.getOrInsertComputed(mode, () => begin(resource.queue?.inOrder() ?? []));
+    const walk = walks.getOrInsertComputed(mode, () => begin(resource.queue?.inOrder(CONFLICTS[mode]) ?? []));
     this.count++;
     if (isFirst) {
-      this.count += resource.held.size;
+      this.count += resource.countIn(CONFLICTS[mode]);
       yield* conflictingHolders(resource, mode);
       for (const { place } of resource.conversionsIn(CONFLICTS[mode])) yield place;
     }
@@ -268,7 +268,7 @@ class BlockerWalk {
     const walk = walks.getOrInsertComputed(mode, () => begin(resource.conversions));
     if (isFirst) {
       walk.own = place;
-      this.count += resource.held.size;
+      this.count += resource.countIn(CONFLICTS[mode]);
       yield* conflictingHolders(resource, mode, place.request);
     } else if (walk.own && walk.own !== place) {
       if (conflict(mode, walk.own.mode)) yield walk.own;

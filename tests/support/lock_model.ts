@@ -69,6 +69,7 @@ export class LockModel extends ModelMoves {
     if (this.#conversion(session, id)) return refuse("BAD_REQUEST");
     if (id <= highest) return refuse("NOT_HELD");
     const mine = this.requests.filter((one) => one.wish.session === session);
+    // All sessions are of one account, whose share of a queue is three quarters.
     const { locksPerSessionMax, queueLengthMax } = this.#limits;
     if (mine.flatMap(({ names }) => names).length + wish.names.length > locksPerSessionMax) {
       return refuse("LIMIT");
@@ -82,8 +83,9 @@ export class LockModel extends ModelMoves {
       for (const name of request.names) if (this.queue(name).length > 0) this.settle(name);
     } else if (wait === 0) return refuse(`BUSY ${this.by(request)}`);
     else if (this.#waits(session) + wish.names.length > this.#limits.waitersPerSessionMax) refuse("LIMIT");
-    else if (wish.names.some((name) => this.queue(name).length >= queueLengthMax)) refuse("QUEUE_FULL");
-    else if (this.#closesCircle(request)) refuse("DEADLOCK");
+    else if (wish.names.some((name) => this.queue(name).length > queueLengthMax * 3 / 4)) {
+      refuse("QUEUE_FULL");
+    } else if (this.#closesCircle(request)) refuse("DEADLOCK");
     else this.wait(request);
   }
 

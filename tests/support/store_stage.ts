@@ -79,6 +79,7 @@ export abstract class StoreStage implements AsyncDisposable {
 
 /** Whose directory a stage is on. */
 export interface DirectoryStageOptions {
+  readonly limits?: Partial<typeof LIMITS>;
   /** Where a host sees an NFS export; absent for a directory on this machine. */
   readonly mount?: string;
   /**
@@ -102,7 +103,7 @@ export class DirectoryStage extends StoreStage {
   readonly #courier: InlineCourier | undefined;
   readonly #directory: string;
 
-  constructor({ mount, over = "local", sole = false, daemons = 1 }: DirectoryStageOptions = {}) {
+  constructor({ mount, over = "local", sole = false, daemons = 1, limits }: DirectoryStageOptions = {}) {
     super();
     const prefix = "distrilock-stage-";
     this.#directory = Deno.makeTempDirSync(mount ? { prefix, dir: mount } : { prefix });
@@ -112,7 +113,7 @@ export class DirectoryStage extends StoreStage {
       effects: (effect: StoreEffect) => this.effects.push(effect),
       clock: this.clock,
       timers: this.timers,
-      limits: { ...LIMITS, lockFilesMax: 100, idleFilesMax: 10 },
+      limits: { ...LIMITS, lockFilesMax: 100, idleFilesMax: 10, ...limits },
       daemon: "daemon-0",
     };
     const calls = mount ? openedDirect(LIBC) : UNSYNCED_LIBC;

@@ -192,6 +192,8 @@ export interface SessionValue {
   readonly digest?: string | undefined;
   /** The subject that owns it. */
   readonly subject?: string | undefined;
+  /** The account that its waits count for, at every daemon. */
+  readonly account?: string | undefined;
   /** When it was opened, in milliseconds since 1970. */
   readonly sinceMs: number;
   /** The last attempt to resume it; absent: none. */
@@ -323,6 +325,7 @@ export const parseSession = parserOf<SessionValue>({
   graceMs: isNumber,
   digest: maybe(isText),
   subject: maybe(isText),
+  account: maybe(isText),
   sinceMs: isNumber,
   attempt: maybe(isNumber),
 });

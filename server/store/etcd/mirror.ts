@@ -361,7 +361,8 @@ export class Mirror {
     const value = parseSession(text);
     if (!value) return undefined;
     const before = this.sessions.get(id);
-    const { locks, ended } = before ?? { locks: new SessionLocks(id, value.client), ended: new EndedIds() };
+    const { locks, ended } = before ??
+      { locks: new SessionLocks(id, value.client, 0, value.account), ended: new EndedIds() };
     locks.daemon = value.run === this.#run ? undefined : value.daemon;
     const session = { locks, value, epoch, lease, ended };
     this.sessions.set(id, session);

@@ -20,7 +20,7 @@ import type { ErrorCode, Fault } from "../../../client/protocol/codes.ts";
 import type { Fenced, HeldLock, ValueBlock } from "../../../client/protocol/messages.ts";
 import type { Mode } from "../../../client/protocol/modes.ts";
 import type { Timed } from "../../base/deadlines.ts";
-import { type LockTableLimits, refuseWaits, termsOf, wallTime } from "../../lock/answers.ts";
+import { type LockTableLimits, refuseQueues, refuseWaits, termsOf, wallTime } from "../../lock/answers.ts";
 import type { Acquire, Command, Effect, Granted, Refused } from "../../lock/commands.ts";
 import { compatible, covers } from "../../lock/mode.ts";
 import { modeAt, sortNames } from "../../lock/paths.ts";
@@ -260,16 +260,12 @@ export function refuseWait(
     readonly limits: LockTableLimits;
   },
 ): Fault | undefined {
-  const { queueLengthMax, waitersPerSessionMax } = limits;
-  const waitingFor = (name: string) => mirror.resources.get(name)?.waiting ?? 0;
-  const full = names.find((name) => waitingFor(name) >= queueLengthMax);
-  const subject = full === undefined ? "Cannot wait" : `Cannot wait for ${full}`;
   // Counted exactly only for sessions with that many requests.
-  const waiting = session.names + session.requests.size < waitersPerSessionMax ? 0 : session.waits(request);
-  const refusal = refuseWaits({ waiting }, { subject, limits, names: count });
-  if (refusal || full === undefined) return refusal;
-  const message = `${subject}: ${waitingFor(full)} requests do, which is queueLengthMax`;
-  return { code: "QUEUE_FULL", message };
+  const hasMany = session.names + session.requests.size >= limits.waitersPerSessionMax;
+  const waiting = hasMany ? session.waits(request) : 0;
+  const account = mirror.sessions.get(session.id)?.locks.account ?? session.account;
+  return refuseWaits({ waiting }, { subject: "Cannot wait", limits, names: count }) ??
+    refuseQueues(names.flatMap((name) => mirror.resources.get(name) ?? []), account, limits);
 }
 
 /** A conversion with a shorter wait, in milliseconds, may not have the time to wait in etcd first. */

@@ -702,11 +702,11 @@ export class EtcdSessions {
   }
 
   /** Returns the value of a session's key. */
-  #textOf(
-    { client, attempt, isResumable, terms: { leaseMs, graceMs, digest, subject, sinceMs } }: EtcdSession,
-  ): string {
+  #textOf(session: EtcdSession): string {
+    const { client, attempt, isResumable, account } = session;
+    const { leaseMs, graceMs, digest, subject, sinceMs } = session.terms;
     const { run, daemon } = this.#options;
-    const terms = { leaseMs, graceMs, digest: isResumable ? digest : undefined, subject, sinceMs };
+    const terms = { leaseMs, graceMs, digest: isResumable ? digest : undefined, subject, account, sinceMs };
     const value: SessionValue = { run, daemon, client, attempt: attempt || undefined, ...terms };
     return JSON.stringify(value);
   }

@@ -9,7 +9,7 @@ import { EXPLAIN_NAMES_MAX, EXPLAIN_PARTIES_MAX } from "../../../../client/proto
 import type { ExplainedName, Party } from "../../../../client/protocol/messages.ts";
 import type { Mode } from "../../../../client/protocol/modes.ts";
 import { explain, pathHolders } from "../../../../server/lock/answers.ts";
-import type { Effect } from "../../../../server/lock/commands.ts";
+import type { Effect, SessionId } from "../../../../server/lock/commands.ts";
 import { namesOfPaths } from "../../../../server/lock/paths.ts";
 import { LockBench } from "../../../support/lock_bench.ts";
 import { play } from "../../../support/lock_scenario.ts";
@@ -293,6 +293,22 @@ Deno.test("[P-33] a circle is looked for among 20,000 locks and waits, and a wai
   const { code, message, cycle } = refusedOf(20_000);
   deepEqual([code, cycle], ["LIMIT", undefined]);
   match(message, /more than 20000 locks and waits are before it/);
+});
+
+Deno.test("[P-33] locks and waits that are not in the way do not count for that limit", () => {
+  for (const mode of ["NL", "EX"] as const) {
+    const bench = new LockBench();
+    bench.open("ana", "eve");
+    const lock = (session: string, id: number, mode: Mode, path: string, more = {}) =>
+      bench.acquire(session, id, mode, { names: namesOfPaths([path]), paths: [path], ...more });
+    lock("ana", 1, "EX", "repo/ana/x");
+    lock("ana", 2, "EX", "repo/ana/y", { owner: "o" });
+    for (let id = 1; id <= 21_000; id++) lock("eve", id, mode, "repo/eve");
+    bench.effects = [];
+    lock("ana", 3, "EX", "repo/ana/x", { owner: "o" });
+    deepEqual(bench.effects, [], mode);
+    deepEqual(bench.table.sessions.get("ana" as SessionId)?.requests.get(3)?.state, "waiting");
+  }
 });
 
 Deno.test("[P-33] the earlier waits of an owner do not count for that limit, also when others wait for it", () => {

@@ -1,8 +1,12 @@
 import { deepEqual, equal, match } from "node:assert/strict";
+import { namesOfPaths } from "../../../../server/lock/paths.ts";
 import type { SessionId } from "../../../../server/store/store.ts";
 import { DirectoryStage, FakeEtcdStage } from "../../../support/store_stage.ts";
 
-const STAGES = { "a directory": () => new DirectoryStage(), "etcd": () => new FakeEtcdStage({ daemons: 1 }) };
+const STAGES = {
+  "a directory": (options = {}) => new DirectoryStage(options),
+  "etcd": (options = {}) => new FakeEtcdStage({ daemons: 1, ...options }),
+};
 
 for (const [what, open] of Object.entries(STAGES)) {
   Deno.test(`[P-92] one client cannot fill the memory of a daemon on ${what}: another one finds room for its locks`, async () => {
@@ -29,4 +33,32 @@ for (const [what, open] of Object.entries(STAGES)) {
     await stage.settle();
     equal(store?.countsOf(eves[2]!).locks, 302);
   });
+}
+
+for (const [what, open] of Object.entries(STAGES)) {
+  for (const [kind, eves, anas] of [["name", "x", "x"], ["directory", "repo/eve", "repo/ana"]] as const) {
+    Deno.test(`[P-93] one client cannot fill the queue of a ${kind} on ${what}: another one may wait`, async () => {
+      // A queue of the stage has room for 1,000.
+      await using stage = open({ limits: { locksMax: 10_000 } });
+      const [store] = stage.stores;
+      const [ana, ...others] = ["ana", "eve1", "eve2", "eve3", "eve4"] as SessionId[];
+      for (const id of others) store?.openSession(id, undefined, 0, { graceMs: 0, account: "eve" });
+      store?.openSession(ana!, undefined, 0, { graceMs: 0, account: "ana" });
+      const lock = (session: SessionId, request: number, name: string) => {
+        const wanted = kind === "name" ? { names: [name] } : { names: namesOfPaths([name]), paths: [name] };
+        store?.acquire({ session, request, ...wanted, mode: "EX", waitMs: Infinity }, stage.nowMs);
+      };
+      lock(ana!, 1, anas);
+      for (let request = 1; request <= 260; request++) {
+        for (const id of others) lock(id, request, eves);
+        await stage.settle();
+      }
+      lock(ana!, 2, anas);
+      await stage.settle();
+      deepEqual(store?.countsOf(ana!), { locks: 1, waits: 1 });
+      const refused = stage.effects.find((effect) => effect.type === "refused");
+      equal(refused?.code, "QUEUE_FULL");
+      match(refused.message, /eve has 75\d of 1000, which is its share of queueLengthMax/);
+    });
+  }
 }
