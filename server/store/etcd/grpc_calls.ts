@@ -11,7 +11,7 @@
 import { create, type MessageInitShape } from "@bufbuild/protobuf";
 import { type CallOptions, Code, ConnectError, createClient, type Interceptor } from "@connectrpc/connect";
 import { createGrpcTransport, Http2SessionManager } from "@connectrpc/connect-node";
-import type { Http2Session } from "node:http2";
+import type { ClientHttp2Stream, Http2Session } from "node:http2";
 import { createSecureContext } from "node:tls";
 import { assert } from "../../base/assert.ts";
 import {
@@ -520,8 +520,22 @@ class Http2Sessions extends Http2SessionManager {
       this.#known.add(stream.session);
       deferDestroyOnGoaway(stream.session);
     }
+    if (asked[1].endsWith("/LeaseKeepAlive")) writeWithoutWaiting(stream);
     return stream;
   }
+}
+
+/**
+ * Lets the library write the next message at once. It waits for each write, which takes a turn of the event
+ * loop: a busy daemon would renew only some hundred leases a second. The stream reports errors as events.
+ */
+function writeWithoutWaiting(stream: ClientHttp2Stream): void {
+  const write = stream.write.bind(stream);
+  stream.write = ((chunk: Uint8Array, _encoding: unknown, done: () => void) => {
+    const hasRoom = write(chunk);
+    done();
+    return hasRoom;
+  }) as typeof stream.write;
 }
 
 /**

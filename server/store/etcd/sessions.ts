@@ -279,7 +279,7 @@ export class EtcdSessions {
         // A lease that an unanswered attempt created has been running since then.
         const aliveMs = was === "made" ? sentMs : firstMs;
         this.#byLease.set(session.lease, session);
-        this.#leases.add(session.lease, aliveMs, leaseMs);
+        this.#leases.add(session.lease, aliveMs, { leaseMs, account: session.account });
         return this.#renewed(session.lease, aliveMs);
       } catch (error) {
         if (!(error instanceof EtcdFault)) throw error;
@@ -608,7 +608,7 @@ export class EtcdSessions {
     const { promise, resolve } = Promise.withResolvers<void>();
     session.opened = promise;
     session.proven = resolve;
-    this.#leases.add(session.lease, now - leaseMs, leaseMs);
+    this.#leases.add(session.lease, now - leaseMs, { leaseMs, account: session.account });
     this.#leases.tick(now);
     await Promise.race([promise, this.#work.pause(ANSWER_MS)]);
     const { stage } = session;
@@ -718,9 +718,14 @@ const TRIES = 3;
 const RETRY_MS = 200;
 /** Number of answered questions that are kept before they are removed. */
 const ANSWERED_MAX = 1_000;
+/** Unanswered renewals of one account. etcd answers in order, so those of all others wait behind them. */
+export const ASKED_MAX = 500;
+/** A stream that gives this many answers within the time for a call is busy, and does not hang. */
+const PROGRESS_ANSWERS = 100;
 
 interface Renewal extends Timed {
   readonly lease: number;
+  readonly account: string;
   readonly intervalMs: number;
   /** Whether a renewal was requested and not answered. */
   isAsked: boolean;
@@ -750,8 +755,12 @@ export class LeaseRenewal {
    * The renewals that were sent over the stream, in the order of their answers. Those before `#answered` are
    * answered.
    */
-  #questions: { readonly lease: number; readonly sentMs: number }[] = [];
+  #questions: { readonly renewal: Renewal; readonly sentMs: number }[] = [];
   #answered = 0;
+  /** For each account with unanswered renewals: their number, and the due ones that wait for room. */
+  readonly #accounts = new Map<string, { asked: number; readonly waiting: Set<Renewal> }>();
+  /** The number of all answers, and when it last became a multiple of {@link PROGRESS_ANSWERS}. */
+  readonly #progress = { answers: 0, atMs: -Infinity };
 
   constructor(options: LeaseRenewalOptions) {
     this.#options = options;
@@ -764,9 +773,10 @@ export class LeaseRenewal {
   }
 
   /** Renews a lease from now on, within each `leaseMs`; it was alive at `sinceMs`. */
-  add(lease: number, sinceMs: number, leaseMs: number): void {
+  add(lease: number, sinceMs: number, { leaseMs, account }: { leaseMs: number; account: string }): void {
     const intervalMs = leaseMs / TRIES;
-    const renewal = { lease, intervalMs, isAsked: false, dueMs: sinceMs + intervalMs, heapIndex: -1 };
+    const dueMs = sinceMs + intervalMs;
+    const renewal = { lease, account, intervalMs, isAsked: false, dueMs, heapIndex: -1 };
     this.#renewals.set(lease, renewal);
     this.#due.add(renewal);
   }
@@ -777,6 +787,7 @@ export class LeaseRenewal {
     if (!renewal) return;
     this.#due.remove(renewal);
     this.#renewals.delete(lease);
+    this.#accounts.get(renewal.account)?.waiting.delete(renewal);
     if (this.#renewals.size === 0) this.close();
   }
 
@@ -789,11 +800,7 @@ export class LeaseRenewal {
   tick(now: number): void {
     if (now >= this.#hangsMs) this.#startOver(now, "hangs");
     for (let renewal = this.#due.takeDue(now); renewal; renewal = this.#due.takeDue(now)) {
-      this.#stream ??= this.#open();
-      renewal.isAsked = true;
-      this.#questions.push({ lease: renewal.lease, sentMs: now });
-      this.#schedule(renewal, now + renewal.intervalMs);
-      this.#stream.ask(renewal.lease);
+      this.#ask(renewal, now);
     }
   }
 
@@ -802,6 +809,27 @@ export class LeaseRenewal {
     this.#renewals.clear();
     this.#stream?.close();
     this.#forgetStream();
+  }
+
+  /** Sends a renewal, or lets it wait for an answer to its account. */
+  #ask(renewal: Renewal, now: number): void {
+    const own = this.#accounts.getOrInsertComputed(renewal.account, () => ({ asked: 0, waiting: new Set() }));
+    renewal.isAsked = true;
+    this.#schedule(renewal, now + renewal.intervalMs);
+    if (own.asked >= ASKED_MAX) return void own.waiting.add(renewal);
+    own.asked++;
+    this.#stream ??= this.#open();
+    this.#questions.push({ renewal, sentMs: now });
+    this.#stream.ask(renewal.lease);
+  }
+
+  /** Gives the room of an answered renewal to the next one of its account. */
+  #askNext(account: string, now: number): void {
+    const own = this.#accounts.get(account)!;
+    const [next] = own.waiting;
+    own.asked--;
+    if (next && own.waiting.delete(next)) this.#ask(next, now);
+    else if (own.asked === 0) this.#accounts.delete(account);
   }
 
   #open(): KeepAlives {
@@ -822,14 +850,17 @@ export class LeaseRenewal {
       this.#questions.splice(0, this.#answered);
       this.#answered = 0;
     }
-    if (question?.lease !== lease) return this.#startOver(this.#options.clock.now(), "hangs");
+    const now = this.#options.clock.now();
+    if (question?.renewal.lease !== lease) return this.#startOver(now, "hangs");
+    if (++this.#progress.answers % PROGRESS_ANSWERS === 0) this.#progress.atMs = now;
+    this.#askNext(question.renewal.account, now);
     const renewal = this.#renewals.get(lease);
     if (!renewal) return;
     renewal.isAsked = false;
     if (ttlS > 0) return this.#options.renewed(lease, question.sentMs);
     // Either the lease is over, and the watch tells so by the end of its keys; or this member has just become
     // the leader, and does not know all leases yet (https://github.com/etcd-io/etcd/issues/13675).
-    this.#schedule(renewal, this.#options.clock.now() + RETRY_MS);
+    this.#schedule(renewal, now + RETRY_MS);
   }
 
   /** Opens another stream, and repeats all unanswered renewals. */
@@ -846,12 +877,14 @@ export class LeaseRenewal {
   #forgetStream(): void {
     this.#stream = undefined;
     this.#questions = [];
+    this.#accounts.clear();
     this.#answered = 0;
   }
 
   /** When the stream must be closed because it does not answer. */
   get #hangsMs(): number {
-    return (this.#questions[this.#answered]?.sentMs ?? Infinity) + this.#options.callMs;
+    const sentMs = this.#questions[this.#answered]?.sentMs ?? Infinity;
+    return Math.max(sentMs, this.#progress.atMs) + this.#options.callMs;
   }
 
   #schedule(renewal: Renewal, dueMs: number): void {

@@ -1,4 +1,5 @@
-import { deepEqual, equal, ok, rejects } from "node:assert/strict";
+import { deepEqual, equal, fail, ok, rejects } from "node:assert/strict";
+import { setImmediate } from "node:timers";
 import { CallLimiter } from "../../../server/store/etcd/background.ts";
 import { absent, type Change, EtcdFault, get, put, remove } from "../../../server/store/etcd/calls.ts";
 import { GrpcCalls } from "../../../server/store/etcd/grpc_calls.ts";
@@ -52,6 +53,24 @@ Deno.test({
   });
   const outcomes = await Promise.allSettled(puts);
   equal(outcomes.filter(({ status }) => status === "rejected").length, 0);
+});
+
+Deno.test({
+  name: "GrpcCalls renews many leases in each turn of a busy event loop",
+  ignore: NO_ETCD !== undefined,
+}, async () => {
+  await using cluster = await EtcdCluster.start({ members: 1 });
+  using calls = disposable(new GrpcCalls({ endpoints: [cluster.urls], callMs: 2_000 }));
+  await calls.grantLease(LEASE, 600);
+  let [renewals, turns] = [0, 0];
+  const stream = calls.keepAlive({ renewed: () => renewals++, ended: (fault) => fail(fault) });
+  for (let count = 0; count < 1_000; count++) stream.ask(LEASE);
+  for (; renewals < 1_000 && turns < 200; turns++) {
+    Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 50);
+    await new Promise((resolve) => setImmediate(resolve));
+  }
+  stream.close();
+  equal(renewals, 1_000);
 });
 
 Deno.test({

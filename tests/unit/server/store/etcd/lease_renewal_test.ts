@@ -1,6 +1,8 @@
-import { deepEqual } from "node:assert/strict";
+import { deepEqual, equal } from "node:assert/strict";
 import { type EtcdCalls, EtcdFault, type KeepAliveListener } from "../../../../../server/store/etcd/calls.ts";
-import { LeaseRenewal } from "../../../../../server/store/etcd/sessions.ts";
+import { ASKED_MAX, LeaseRenewal } from "../../../../../server/store/etcd/sessions.ts";
+
+const TERMS = { leaseMs: 9_000, account: "ana" };
 
 /** A renewal whose streams are in the hands of the test. */
 class Bench {
@@ -44,8 +46,8 @@ class Bench {
 
 Deno.test("LeaseRenewal asks three times within a lease, over one stream, and counts from when it asked", () => {
   const bench = new Bench();
-  bench.renewal.add(1, 0, 9_000);
-  bench.renewal.add(2, 1_000, 9_000);
+  bench.renewal.add(1, 0, TERMS);
+  bench.renewal.add(2, 1_000, TERMS);
   deepEqual(bench.at(2_999), []);
   deepEqual(bench.at(3_000), ["1 asks 1"]);
   bench.nowMs = 3_900;
@@ -59,7 +61,7 @@ Deno.test("LeaseRenewal asks three times within a lease, over one stream, and co
 
 Deno.test("LeaseRenewal asks again after a member did not know the lease: a new leader may not know it yet", () => {
   const bench = new Bench();
-  bench.renewal.add(1, 0, 9_000);
+  bench.renewal.add(1, 0, TERMS);
   deepEqual(bench.at(3_000), ["1 asks 1"]);
   deepEqual(bench.hear(1, 1, 0), []);
   deepEqual(bench.at(3_199), []);
@@ -70,7 +72,7 @@ Deno.test("LeaseRenewal asks again after a member did not know the lease: a new 
 
 Deno.test("LeaseRenewal gives a stream up that does not answer in time, and asks anew; late answers do not count", () => {
   const bench = new Bench();
-  bench.renewal.add(1, 0, 9_000);
+  bench.renewal.add(1, 0, TERMS);
   deepEqual(bench.at(3_000), ["1 asks 1"]);
   deepEqual(bench.at(3_999), []);
   deepEqual(bench.at(4_000), ["1 given up", "2 asks 1"]);
@@ -81,10 +83,42 @@ Deno.test("LeaseRenewal gives a stream up that does not answer in time, and asks
 
 Deno.test("LeaseRenewal opens a stream again that ended, after a rest", () => {
   const bench = new Bench();
-  bench.renewal.add(1, 0, 9_000);
+  bench.renewal.add(1, 0, TERMS);
   bench.at(3_000);
   bench.streams[0]?.ended(new EtcdFault("cut", { ambiguous: true, reason: "failed" }));
   deepEqual(bench.at(3_100), []);
   deepEqual(bench.at(3_200), ["2 asks 1"]);
   bench.renewal.close();
+});
+
+Deno.test("[I-11] LeaseRenewal lets no lease wait behind thousands of another account, and renews those too", () => {
+  const bench = new Bench();
+  for (let lease = 2; lease < 3_002; lease++) bench.renewal.add(lease, 0, { ...TERMS, account: "eve" });
+  bench.renewal.add(1, 1, TERMS);
+  const asked = bench.at(3_001);
+  equal(asked.indexOf("1 asks 1"), ASKED_MAX);
+  const renewed = new Set<string>();
+  for (const [index, question] of asked.entries()) {
+    const lease = Number(question.replace("1 asks ", ""));
+    for (const said of [...bench.hear(1, lease, 9), ...bench.at(3_001 + index / 2)]) {
+      if (said.includes("since")) renewed.add(said.split(" ")[0]!);
+      else asked.push(said);
+    }
+  }
+  deepEqual([renewed.size, asked.length, bench.streams.length], [3_001, 3_001, 1]);
+  bench.renewal.close();
+});
+
+Deno.test("LeaseRenewal keeps a stream that works through many renewals, but not one that trickles", () => {
+  for (const [answerMs, streams] of [[5, 1], [50, 2]] as const) {
+    const bench = new Bench();
+    for (let lease = 1; lease <= 400; lease++) bench.renewal.add(lease, lease / 1_000, TERMS);
+    bench.at(3_001);
+    for (let lease = 1; lease * answerMs < 1_900; lease++) {
+      bench.hear(1, lease, 9);
+      bench.at(3_001 + lease * answerMs);
+    }
+    equal(bench.streams.length, streams);
+    bench.renewal.close();
+  }
 });
