@@ -18,7 +18,6 @@ import type {
   HeldLock,
   LostLock,
   NameState,
-  Party,
   ValueBlock,
 } from "../../client/protocol/messages.ts";
 import { nameState } from "../lock/answers.ts";
@@ -278,12 +277,14 @@ export function overtaken(attempt: number, last: number): Fault | undefined {
   return { code: "BAD_REQUEST", message };
 }
 
-/** A lock whose daemon has ended, and whose client may come back to it. */
-export interface LeftLock {
-  readonly name: string;
-  readonly party: Party;
-  /** How many may hold the name at once, if it is used with slots. */
-  readonly slots?: number | undefined;
+/** The locks on a name whose daemons have ended, and whose clients may come back to them. */
+export type LeftName = Pick<NameState, "held" | "heldCount"> & { readonly slots?: number | undefined };
+
+/** The same for all names. Among the keys may be names that it does not have any more. */
+export interface LeftNames {
+  keys(): Iterable<string>;
+  has(name: string): boolean;
+  get(name: string): LeftName | undefined;
 }
 
 /**
@@ -294,18 +295,18 @@ export function listNames(
   resources: ReadonlyMap<string, Resource>,
   { prefix, after, limit, shows }: ListQuery,
   epochMs: number,
-  left: readonly LeftLock[] = [],
+  left: LeftNames = new Map(),
 ): { readonly names: readonly NameState[]; readonly next: string | null } {
-  const leftOn = Map.groupBy(left, ({ name }) => name);
   // Sorting hundreds of thousands of names takes a second: only those are kept that may be on the page.
   const firstOf = (names: readonly string[]) => [...new Set(names)].sort().slice(0, limit + 1);
   let found: string[] = [];
   let last: string | undefined;
-  for (const known of [resources.keys(), leftOn.keys()]) {
-    for (const key of known) {
+  for (const known of [resources, left]) {
+    for (const key of known.keys()) {
       const name = withoutSlot(key);
       if (last !== undefined && name > last) continue;
-      if (name > after && name.startsWith(prefix) && !isBelow(name) && shows(name)) found.push(name);
+      const isMeant = name > after && name.startsWith(prefix) && !isBelow(name) && shows(name);
+      if (isMeant && known.has(key)) found.push(name);
       if (found.length < 4 * limit) continue;
       found = firstOf(found);
       last = found[limit];
@@ -316,20 +317,20 @@ export function listNames(
   let parties = 0;
   for (const name of found) {
     if (names.length === limit || parties >= LIST_PAGE_PARTIES_MAX) break;
-    const state = withLeft(nameState(resources, name, LIST_PARTIES_MAX, epochMs), leftOn.get(name));
+    const state = withLeft(nameState(resources, name, LIST_PARTIES_MAX, epochMs), left.get(name));
     parties += state.held.length + state.waiting.length;
     names.push(state);
   }
   return { names, next: found.length > names.length ? names.at(-1)?.name ?? null : null };
 }
 
-function withLeft(state: NameState, left: readonly LeftLock[] = []): NameState {
-  if (left.length === 0) return state;
-  const { held, heldCount, slots = left[0]?.slots } = state;
+function withLeft(state: NameState, left: LeftName | undefined): NameState {
+  if (!left) return state;
+  const { held, heldCount, slots = left.slots } = state;
   return {
     ...state,
-    held: [...held, ...left.map(({ party }) => party)].slice(0, LIST_PARTIES_MAX),
-    heldCount: heldCount + left.length,
+    held: [...held, ...left.held].slice(0, LIST_PARTIES_MAX),
+    heldCount: heldCount + left.heldCount,
     ...(slots === undefined ? {} : { slots }),
   };
 }

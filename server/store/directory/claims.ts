@@ -29,7 +29,6 @@ import type { Admission, Candidate, Claims } from "../../lock/claims.ts";
 import type { SetValue } from "../../lock/commands.ts";
 import { compatible, covers } from "../../lock/mode.ts";
 import { isBelow } from "../../lock/paths.ts";
-import { withoutSlot } from "../../lock/slots.ts";
 import { GraceMarks, type Runs } from "./grace_marks.ts";
 import { Journals, type TakenSession } from "./journal.ts";
 import { Ledger, LedgerBusyError, LedgerError } from "./ledger.ts";
@@ -408,11 +407,11 @@ export class LocalClaims implements Claims {
   break(name: string, token: number, why: string): readonly Party[] | Fault {
     const freed = new Set<string>();
     const isMeant = (each: string) => {
-      const isHeld = withoutSlot(each) === name && this.outside(each).mode !== null;
+      const isHeld = this.outside(each).mode !== null;
       if (isHeld) freed.add(each);
       return isHeld;
     };
-    const broken = this.#marks.runs.break?.(token, why, isMeant) ?? [];
+    const broken = this.#marks.runs.break?.({ name, token, why }, isMeant) ?? [];
     if ("code" in broken) return broken;
     for (const each of broken.length > 0 ? freed : []) {
       const file = this.#files.get(each);
@@ -589,7 +588,9 @@ const NOTED_AFTER_MS = 100;
 /** How long a file stays open without a lock, in milliseconds. */
 export const IDLE_FILE_MS = 10_000;
 /** Interval for finding files of dead daemons in the directory, in milliseconds. */
-const SWEEP_INTERVAL_MS = 3_600_000;
+export const SWEEP_INTERVAL_MS = 3_600_000;
+/** The same while the file system is full. */
+const FULL_SWEEP_INTERVAL_MS = 5_000;
 /** Number of these files that are checked in one turn: some milliseconds of work. */
 const SWEPT_AT_ONCE = 256;
 
@@ -606,16 +607,21 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
   readonly #options: LocalArbiterOptions;
   readonly #tidyTask: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#tidy(now) };
   readonly #closeTask: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#closeIdle(now) };
-  #sweepDueMs: number;
+  readonly #sweepTask: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#beginSweep(now) };
+  /** When the last sweep began. */
+  #sweptMs = 0;
   /** The names of files that still have to be checked. */
-  #unswept: string[];
+  #unswept: string[] = [];
 
   /** Opens the directory. Throws a LedgerError when it is unusable. */
   constructor(options: LocalArbiterOptions, host: ArbiterHost) {
     const { directory, clock, timers, limits, keepFiles, sole = false } = options;
     const calls = sole ? soleCalls(options.calls) : options.calls;
     const onOpen = () => this.#tidySoon();
-    const files = new LockFiles({ calls, directory, ...limits, keepFiles, onOpen });
+    const onFull = () => {
+      if (this.#unswept.length === 0) timers.set(this.#sweepTask, this.#sweptMs + FULL_SWEEP_INTERVAL_MS);
+    };
+    const files = new LockFiles({ calls, directory, ...limits, keepFiles, onOpen, onFull });
     const path = `${directory}/${PRIVATE_DIRECTORY}/ledger`;
     const wallMs = () => clock.wallMs();
     const ledger = Ledger.open(options.calls, path, {
@@ -629,9 +635,7 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
     this.#ledger = ledger;
     this.#host = host;
     this.#options = options;
-    this.#sweepDueMs = clock.now() + SWEEP_INTERVAL_MS;
-    this.#unswept = this.#lockFileNames();
-    if (this.#unswept.length > 0) this.#tidySoon();
+    if (!keepFiles) this.#beginSweep(clock.now());
   }
 
   override get available(): boolean {
@@ -671,14 +675,17 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
     timers.set(this.#tidyTask, clock.now() + TIDY_INTERVAL_MS);
   }
 
+  #beginSweep(now: number): void {
+    this.#sweptMs = now;
+    this.#options.timers.set(this.#sweepTask, now + SWEEP_INTERVAL_MS);
+    this.#unswept = this.#lockFileNames();
+    if (this.#unswept.length > 0) this.#tidySoon();
+  }
+
   #tidy(now: number): void {
     this.#ledger.tidy();
     const lost = this.#ledger.look() ? this.#files.giveUpAll() : this.#files.giveUpDeleted();
     for (const name of lost) this.#host.lose(name, now);
-    if (now >= this.#sweepDueMs) {
-      this.#sweepDueMs = now + SWEEP_INTERVAL_MS;
-      this.#unswept = this.#lockFileNames();
-    }
     for (const fileName of this.#unswept.splice(0, SWEPT_AT_ONCE)) {
       const name = lockNameOf(fileName);
       if (name === undefined) this.#files.removeHashed(fileName);

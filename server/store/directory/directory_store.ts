@@ -35,7 +35,7 @@ import { LockTable } from "../../lock/table.ts";
 import {
   type Adopted,
   type Holdings,
-  type LeftLock,
+  type LeftNames,
   listNames,
   type ListQuery,
   type Store,
@@ -134,7 +134,7 @@ export class DirectoryStore extends LockTable implements Store {
       commit: () => store.commit(),
       leftOn: (slot, run, name) => journals.leftOn({ slot, run }, name),
       holderOf: (name) => journals.holderOf(name),
-      break: (token, why, isMeant) => journals.break(token, why, isMeant),
+      break: (breaking, isMeant) => journals.break(breaking, isMeant),
     };
     store.#save({ ...saving, journals });
     return store;
@@ -422,12 +422,12 @@ export class DirectoryStore extends LockTable implements Store {
   }
 
   list(session: SessionId, request: number, query: ListQuery): void {
-    const answer = (left: readonly LeftLock[]) => {
+    const answer = (left: LeftNames) => {
       const page = listNames(this.resources, query, this.#epochMs, left);
       this.#emit({ type: "listed", session, request, ...page });
     };
     if (this.#saved) this.#saved.left(answer);
-    else answer([]);
+    else answer(new Map());
   }
 
   drain(now: number, stays?: (session: SessionId) => boolean): void {

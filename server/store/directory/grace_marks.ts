@@ -71,6 +71,13 @@ export interface Left {
 
 export const NOTHING_LEFT: Left = { mode: "NL", forMs: 0, deadForMs: 0 };
 
+/** Which locks are to be broken, and why. */
+export interface Breaking {
+  readonly name: string;
+  readonly token: number;
+  readonly why: string;
+}
+
 /** What is known of the daemons that left marks. */
 export interface Runs {
   /** Names this run of this daemon: a random number below {@link RUNS}. */
@@ -84,8 +91,8 @@ export interface Runs {
   leftOn?(slot: number, run: number, name: string): Left | undefined;
   /** Returns a client that has a lock on `name` of a daemon that has ended. */
   holderOf?(name: string): Party | undefined;
-  /** Ends the locks with that token, on the names that are meant, of such daemons; returns who had them. */
-  break?(token: number, why: string, isMeant: (name: string) => boolean): readonly Party[] | Fault;
+  /** Ends the locks with that token, on the slots that are meant, of such daemons; returns who had them. */
+  break?(breaking: Breaking, isMeant: (name: string) => boolean): readonly Party[] | Fault;
 }
 
 /** The ledger, which assigns the slots. `whileFree` is absent on NFS, like {@link Runs.leftOn}. */

@@ -29,6 +29,7 @@ import {
   type OpenMode,
 } from "../../../ffi/file_calls.ts";
 import type { Fault } from "../../../client/protocol/codes.ts";
+import { LIST_PARTIES_MAX } from "../../../client/protocol/limits.ts";
 import type { ClientProfile, Party } from "../../../client/protocol/messages.ts";
 import type { Mode } from "../../../client/protocol/modes.ts";
 import { assert } from "../../base/assert.ts";
@@ -37,10 +38,9 @@ import type { Acquire } from "../../lock/commands.ts";
 import { distinct, partyOf } from "../../lock/answers.ts";
 import type { Continued } from "../../lock/table.ts";
 import { MODE_BIT, union } from "../../lock/mode.ts";
-import { isBelow } from "../../lock/paths.ts";
 import { withoutSlot } from "../../lock/slots.ts";
-import type { LeftLock } from "../store.ts";
-import { type Left, newRun, NOTHING_LEFT } from "./grace_marks.ts";
+import type { LeftName, LeftNames } from "../store.ts";
+import { type Breaking, type Left, newRun, NOTHING_LEFT } from "./grace_marks.ts";
 import { tryFor } from "./ledger.ts";
 import { PRIVATE_DIRECTORY } from "./lock_files.ts";
 import { MARK_SLOTS } from "./record.ts";
@@ -175,7 +175,7 @@ export interface SessionJournals {
    * Calls `done` with the locks of dead daemons to which clients may come back, within the call or a second:
    * without them if the journals cannot be read by then.
    */
-  left(done: (left: readonly LeftLock[]) => void): void;
+  left(done: (left: LeftNames) => void): void;
   /** Deletes the journals to which no client can come back. */
   tidy(): void;
   /** Leaves the journal of this daemon to others; `isEmpty`: there is nothing in it for them. */
@@ -197,13 +197,28 @@ interface DeadJournal {
   graceMs: number;
   /** The same without least holds: for how long a client may come back. */
   awaitedMs: number;
-  /** The names of all locks in it; undefined when they have to be found out anew. */
-  held: Map<string, HeldName> | undefined;
-  /** The locks in it at each of their names; undefined like {@link held}. */
-  locks: FoundLock[] | undefined;
+  /** Its locks by their names, without slots; undefined until that is needed. See {@link indexOf}. */
+  index: Map<string, IndexedName> | undefined;
   /** Until when another daemon works on it, as far as is known. */
   busyMs: number;
   readonly sessions: Map<string, { saved: SavedSession; readonly requests: Map<number, SavedRequest> }>;
+}
+
+type SavedPlace = SavedRequest["places"][number];
+
+/** A lock in a journal, with the ids of its session and its own. */
+interface SavedLock {
+  readonly id: string;
+  readonly lock: number;
+  readonly saved: SavedRequest;
+  readonly session: SavedSession;
+}
+
+/** The locks on a name and its slots. */
+interface IndexedName {
+  readonly locks: Map<SavedPlace, SavedLock>;
+  /** What they hold, for each slot; undefined when that has to be found out anew. */
+  held: Map<string, HeldName> | undefined;
 }
 
 /** Until when a name is taken in each mode, and by least holds alone: in milliseconds since 1970. */
@@ -529,8 +544,7 @@ export class Journals implements SessionJournals {
       setMs: 0,
       graceMs: 0,
       awaitedMs: 0,
-      held: undefined,
-      locks: undefined,
+      index: undefined,
       busyMs: 0,
       sessions: new Map(),
     };
@@ -568,7 +582,8 @@ export class Journals implements SessionJournals {
     const now = this.#clock.now();
     const wallMs = epochMsOf(this.#clock) + now;
     let [modes, forMs] = [0, 0];
-    const held = (journal.held ??= heldIn(journal)).get(name);
+    const indexed = indexOf(journal).get(withoutSlot(name));
+    const held = indexed && (indexed.held ??= heldIn(indexed)).get(name);
     const awaitedMs = Math.max(journal.deadMs + journal.awaitedMs - now, (held?.keptMs ?? 0) - wallMs);
     for (const [mode, untilMs] of held?.modes ?? []) {
       // No client comes back after the longest grace. The mark may go then, and all of it at once: as long as
@@ -584,23 +599,26 @@ export class Journals implements SessionJournals {
   /** Returns a client that has a lock on `name` of a daemon whose grace mark was just looked at. */
   holderOf(name: string): Party | undefined {
     const journal = [...this.#dead.values()].find((journal) => this.#leftIn(journal, name).mode !== "NL");
-    return journal && locksOn(journal, (place) => place.name === name)[0]?.party;
+    const found = journal && locksOn(journal, withoutSlot(name)).find(([place]) => place.name === name);
+    return found && partyAt(...found);
   }
 
   /**
-   * Ends the locks of dead daemons with this token on the names that are meant: these are free, and no daemon
-   * continues the locks. Returns who had them.
+   * Ends the locks of dead daemons with this token on a name, or its slots that are meant: these are free,
+   * and no daemon continues the locks. Returns who had them.
    */
-  break(token: number, why: string, isMeant: (name: string) => boolean): Party[] | Fault {
+  break({ name, token, why }: Breaking, isMeant: (name: string) => boolean): Party[] | Fault {
     const broken: Party[] = [];
     let isWritten = true;
     for (const journal of this.#all() ?? []) {
       const isRead = this.#whileTaking(journal, (write) => {
-        const isIt: IsMeant = (place) => place.token === token && isMeant(place.name);
-        for (const { party, saved } of locksOn(journal, isIt)) {
-          const entry = moved({ ...saved, brokenWhy: why }, -journal.setMs);
-          isWritten &&= write([party.session, party.request, entry]);
-          broken.push(party);
+        const meant = locksOn(journal, name).filter(([place]) =>
+          place.token === token && isMeant(place.name)
+        );
+        for (const [place, found] of meant) {
+          const entry = moved({ ...found.saved, brokenWhy: why }, -journal.setMs);
+          isWritten &&= write([found.id, found.lock, entry]);
+          broken.push(partyAt(place, found));
         }
       });
       isWritten &&= isRead;
@@ -633,23 +651,31 @@ export class Journals implements SessionJournals {
     }
   }
 
-  left(done: (left: readonly LeftLock[]) => void): void {
-    done((this.#all() ?? []).flatMap((journal) => {
-      const locks = journal.locks ??= locksOn(journal, ({ name }) => !isBelow(name));
-      const left = locks.filter(({ name }) => this.#leftIn(journal, name).mode !== "NL");
-      return left.flatMap(({ name, party, saved: { wanted, sinceMs }, session }) => {
-        const graceEndsMs = Math.round(epochMsOf(this.#clock) + journal.deadMs + session.graceMs);
-        const detachedUntil = session.countsTtl ? party.expires : graceEndsMs;
-        const isAwaited = session.graceMs > 0 && detachedUntil !== undefined;
-        const endsMs = Math.max(detachedUntil ?? Infinity, sinceMs + (wanted.atLeastMs ?? 0));
-        if (isAwaited && endsMs < this.#clock.wallMs()) return [];
-        return {
-          name: withoutSlot(name),
-          party: isAwaited ? { ...party, detachedUntil } : party,
-          slots: wanted.slots,
-        };
-      });
-    }));
+  left(done: (left: LeftNames) => void): void {
+    const journals = this.#all() ?? [];
+    // A list shows a few of what may be hundreds of thousands: only those are looked at.
+    done({
+      keys: () => journals.values().flatMap((journal) => indexOf(journal).keys()),
+      has: (name) => !this.#awaitedOn(journals, name).next().done,
+      get: (name) => describeLeft([...this.#awaitedOn(journals, name)]),
+    });
+  }
+
+  /** Yields the locks on a name or its slots that are not over. */
+  *#awaitedOn(journals: readonly DeadJournal[], name: string): Generator<AwaitedLock> {
+    const [epochMs, wallMs] = [epochMsOf(this.#clock), this.#clock.wallMs()];
+    for (const journal of journals) {
+      const left = new Map<string, boolean>();
+      const isLeft = (slot: string) => this.#leftIn(journal, slot).mode !== "NL";
+      for (const [place, found] of locksOn(journal, name)) {
+        if (!left.getOrInsertComputed(place.name, isLeft)) continue;
+        const { saved: { wanted, sinceMs, endsMs }, session: { graceMs, countsTtl } } = found;
+        const graceEndsMs = countsTtl ? endsMs : epochMs + journal.deadMs + graceMs;
+        const detachedUntil = graceMs > 0 && graceEndsMs !== null ? Math.round(graceEndsMs) : undefined;
+        const untilMs = Math.max(detachedUntil ?? Infinity, sinceMs + (wanted.atLeastMs ?? 0));
+        if (untilMs >= wallMs) yield { place, found, detachedUntil };
+      }
+    }
   }
 
   tidy(): void {
@@ -760,7 +786,7 @@ export class Journals implements SessionJournals {
     const ms = epochMsOf(this.#clock) - run.epochMs - setMs;
     if (Math.abs(ms) < CLOCK_READ_MS) return;
     journal.setMs += ms;
-    journal.held = journal.locks = undefined;
+    journal.index = undefined;
     for (const session of sessions.values()) {
       session.saved = moved(session.saved, ms);
       for (const [lock, request] of session.requests) session.requests.set(lock, moved(request, ms));
@@ -769,7 +795,6 @@ export class Journals implements SessionJournals {
 
   /** Takes over what some lines of a journal say. */
   #readLines(journal: DeadJournal, lines: string): void {
-    journal.held = journal.locks = undefined;
     for (const line of lines.split("\n")) {
       const entry = parse(line);
       if (entry && "run" in entry) {
@@ -780,11 +805,16 @@ export class Journals implements SessionJournals {
       }
       if (!entry || "run" in entry) continue;
       const [id, lock, value] = entry;
+      const { saved, requests } = journal.sessions.get(id) ?? {};
+      const replaced = typeof lock === "number" ? [requests?.get(lock)] : requests?.values() ?? [];
+      for (const request of replaced) if (request && journal.index) removeFromIndex(journal.index, request);
       if (typeof lock === "number") {
-        const { saved, requests } = journal.sessions.get(id) ?? {};
         const request = value && moved(value as SavedRequest, journal.setMs);
         if (request) requests?.set(lock, request);
         else requests?.delete(lock);
+        if (request && saved && journal.index) {
+          addToIndex(journal.index, { id, lock, saved: request, session: saved });
+        }
         const ttlMs = saved?.countsTtl ? Math.min(request?.ttlMs ?? 0, saved.graceMs) : 0;
         journal.awaitedMs = Math.max(journal.awaitedMs, ttlMs);
         journal.graceMs = Math.max(journal.graceMs, request?.wanted.atLeastMs ?? 0);
@@ -827,53 +857,74 @@ function endsIn(lines: Lines, entries: readonly Entry[]): Entry[] {
   return all.filter(([id, lock]) => !known.has(`${id} ${lock}`));
 }
 
-type IsMeant = (place: SavedRequest["places"][number]) => boolean;
-
-interface FoundLock {
-  readonly name: string;
-  readonly party: Party;
-  readonly saved: SavedRequest;
-  readonly session: SavedSession;
-}
-
-/** Describes the locks in a journal at each of their places that is meant. */
-function locksOn({ sessions }: DeadJournal, isMeant: IsMeant): FoundLock[] {
-  const found: FoundLock[] = [];
-  for (const [id, { saved: session, requests }] of sessions) {
-    for (const [lock, saved] of requests) {
-      const meant = saved.places.filter((place) => place.token > 0 && isMeant(place));
-      if (meant.length === 0 || saved.brokenWhy !== undefined) continue;
-      const places = saved.places.map((place) => ({ ...place, resource: place }));
-      const endsMs = saved.endsMs ?? Infinity;
-      const request = { ...saved, id: lock, session: { id, client: session.client }, places, endsMs };
-      for (const place of meant) {
-        found.push({
-          name: place.name,
-          party: partyOf({ ...place, resource: place, request }, 0),
-          saved,
-          session,
-        });
-      }
-    }
+/** Returns the index of a journal. Later lines change it: making it anew for each would stop the daemon. */
+function indexOf(journal: DeadJournal): Map<string, IndexedName> {
+  if (journal.index) return journal.index;
+  const index = new Map<string, IndexedName>();
+  for (const [id, { saved: session, requests }] of journal.sessions) {
+    for (const [lock, saved] of requests) addToIndex(index, { id, lock, saved, session });
   }
-  return found;
+  return journal.index = index;
 }
 
-function heldIn({ sessions }: DeadJournal): Map<string, HeldName> {
+/** Adds a request to an index, unless it waits or is broken. */
+function addToIndex(index: Map<string, IndexedName>, found: SavedLock): void {
+  if (found.saved.brokenWhy !== undefined) return;
+  for (const place of found.saved.places) {
+    if (place.token === 0) continue;
+    const name = withoutSlot(place.name);
+    const indexed = index.getOrInsertComputed(name, () => ({ locks: new Map(), held: undefined }));
+    indexed.locks.set(place, found);
+    indexed.held = undefined;
+  }
+}
+
+function removeFromIndex(index: Map<string, IndexedName>, { places }: SavedRequest): void {
+  for (const place of places) {
+    const name = withoutSlot(place.name);
+    const indexed = index.get(name);
+    if (!indexed?.locks.delete(place)) continue;
+    indexed.held = undefined;
+    if (indexed.locks.size === 0) index.delete(name);
+  }
+}
+
+/** Returns the locks in a journal on a name or its slots. */
+function locksOn(journal: DeadJournal, name: string): IteratorObject<[SavedPlace, SavedLock]> {
+  return indexOf(journal).get(name)?.locks.entries() ?? [].values();
+}
+
+/** Describes a lock at one of its places. */
+function partyAt(place: SavedPlace, { id, lock, saved, session }: SavedLock): Party {
+  const places = saved.places.map((each) => ({ ...each, resource: each }));
+  const endsMs = saved.endsMs ?? Infinity;
+  const request = { ...saved, id: lock, session: { id, client: session.client }, places, endsMs };
+  return partyOf({ ...place, resource: place, request }, 0);
+}
+
+/** A lock at one of its places, and until when its client may come back, if it has one. */
+interface AwaitedLock {
+  readonly place: SavedPlace;
+  readonly found: SavedLock;
+  readonly detachedUntil: number | undefined;
+}
+
+function describeLeft(locks: readonly AwaitedLock[]): LeftName | undefined {
+  const held = locks.slice(0, LIST_PARTIES_MAX).map(({ place, found, detachedUntil }) => {
+    return { ...partyAt(place, found), ...detachedUntil === undefined ? {} : { detachedUntil } };
+  });
+  return locks[0] && { held, heldCount: locks.length, slots: locks[0].found.saved.wanted.slots };
+}
+
+function heldIn({ locks }: IndexedName): Map<string, HeldName> {
   const held = new Map<string, HeldName>();
-  for (const { saved: { graceMs, countsTtl }, requests } of sessions.values()) {
-    for (const { places, sinceMs, endsMs, wanted: { atLeastMs = 0 }, brokenWhy } of requests.values()) {
-      if (brokenWhy !== undefined) continue;
-      // No client comes back to a session without a grace: it is there for its minimum holds alone.
-      const lifeMs = graceMs === 0 ? 0 : countsTtl ? endsMs ?? Infinity : Infinity;
-      const untilMs = Math.max(sinceMs + atLeastMs, lifeMs);
-      for (const { name, mode, token } of places) {
-        if (token === 0) continue;
-        const known = held.getOrInsertComputed(name, () => ({ modes: new Map(), keptMs: 0 }));
-        known.modes.set(mode, Math.max(untilMs, known.modes.get(mode) ?? 0));
-        if (atLeastMs > 0) known.keptMs = Math.max(known.keptMs, sinceMs + atLeastMs);
-      }
-    }
+  for (const [{ name, mode }, { saved, session: { graceMs, countsTtl } }] of locks) {
+    const { sinceMs, endsMs, wanted: { atLeastMs = 0 } } = saved;
+    // No client comes back to a session without a grace: it is there for its minimum holds alone.
+    const lifeMs = graceMs === 0 ? 0 : countsTtl ? endsMs ?? Infinity : Infinity;
+    const known = held.getOrInsertComputed(name, () => ({ modes: new Map(), keptMs: 0 }));
+    known.modes.set(mode, Math.max(sinceMs + atLeastMs, lifeMs, known.modes.get(mode) ?? 0));
+    if (atLeastMs > 0) known.keptMs = Math.max(known.keptMs, sinceMs + atLeastMs);
   }
   return held;
 }

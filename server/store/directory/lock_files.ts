@@ -44,6 +44,8 @@ export interface LockFilesOptions {
   readonly keepFiles: boolean;
   /** Called for each newly opened file. */
   readonly onOpen?: () => void;
+  /** Called when the file system has no room, and no idle file is left to make some. */
+  readonly onFull?: () => void;
 }
 
 /** Most files that one eviction closes, so that a full cache is not searched for each new file. */
@@ -221,7 +223,9 @@ export class LockFiles {
   #makeRoom(errno: number, needed: LockFile): boolean {
     const kind = errnoClass(errno);
     const isFreed = kind === "descriptors" || (kind === "space" && !this.#options.keepFiles);
-    return isFreed && this.#evict(EVICTED_AT_ONCE, needed) > 0;
+    if (isFreed && this.#evict(EVICTED_AT_ONCE, needed) > 0) return true;
+    if (kind === "space") this.#options.onFull?.();
+    return false;
   }
 
   /**

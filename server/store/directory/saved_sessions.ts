@@ -13,7 +13,7 @@ import type { Log } from "../../base/log.ts";
 import type { SessionId, SessionTerms } from "../../lock/commands.ts";
 import { PRIVATE_DIRECTORY } from "./lock_files.ts";
 import type { LockRequest } from "../../lock/request.ts";
-import type { LeftLock } from "../store.ts";
+import type { LeftNames } from "../store.ts";
 import type { Entry, SavedRequest, SavedSession, SessionJournals, TakenSession } from "./journal.ts";
 
 /** What saved sessions need. */
@@ -218,7 +218,7 @@ export class SavedSessions {
   }
 
   /** See {@link SessionJournals.left}. */
-  left(done: (left: readonly LeftLock[]) => void): void {
+  left(done: (left: LeftNames) => void): void {
     this.#options.journals.left(done);
   }
 

@@ -13,7 +13,7 @@ import type { Party, ValueBlock } from "../../../../client/protocol/messages.ts"
 import type { Mode } from "../../../../client/protocol/modes.ts";
 import { assert } from "../../../base/assert.ts";
 import type { Clock } from "../../../base/clock.ts";
-import type { LeftLock } from "../../store.ts";
+import type { LeftNames } from "../../store.ts";
 import type { Entry, TakenSession } from "../journal.ts";
 import { fnv1a } from "../record.ts";
 
@@ -92,7 +92,7 @@ export type Answer =
   /** The journal was written; `isLong`: it is time to replace it. */
   | { readonly type: "saved"; readonly isLong: boolean }
   | { readonly type: "found"; readonly session: TakenSession | undefined }
-  | { readonly type: "left"; readonly left: readonly LeftLock[] }
+  | { readonly type: "left"; readonly left: LeftNames }
   | { readonly type: "done" };
 
 /**

@@ -11,7 +11,7 @@ import type { FileCalls } from "../../../../ffi/file_calls.ts";
 import type { Mode } from "../../../../client/protocol/modes.ts";
 import type { Admission } from "../../../lock/claims.ts";
 import { covers } from "../../../lock/mode.ts";
-import type { LeftLock } from "../../store.ts";
+import type { LeftName } from "../../store.ts";
 import { type ClaimedLock, hasToken, LocalClaims, NFS_TURNS } from "../claims.ts";
 import { entriesOf, Journals, slotsOfJournals, type TakenSession } from "../journal.ts";
 import { slotOf } from "../grace_marks.ts";
@@ -230,8 +230,13 @@ export class ClaimHost {
   }
 
   #left(): Answer {
-    let left: readonly LeftLock[] = [];
-    this.#journals.left((found) => left = found);
+    const left = new Map<string, LeftName>();
+    this.#journals.left((found) => {
+      for (const name of found.keys()) {
+        const locks = found.get(name);
+        if (locks) left.set(name, locks);
+      }
+    });
     return { type: "left", left };
   }
 

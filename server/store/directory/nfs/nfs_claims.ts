@@ -44,7 +44,7 @@ import {
   unknownOutside,
   type Verdict,
 } from "../claims.ts";
-import type { LeftLock } from "../../store.ts";
+import type { LeftNames } from "../../store.ts";
 import type { Entry, SavedSession, SessionJournals, TakenSession } from "../journal.ts";
 import { type Belief, silenceMsMax } from "./belief.ts";
 import { type Answer, type Answered, type Courier, Lanes, type Operation } from "./calls.ts";
@@ -128,7 +128,7 @@ export class NfsClaims implements Arbiter {
     this.#host = host;
     this.#lanes = new Lanes({ ...options, downMs: options.belief.believedMs });
     this.journals = new RemoteJournals(this.#lanes, (done) => {
-      return this.#ask<readonly LeftLock[]>(options.clock.now(), done, []);
+      return this.#ask<LeftNames>(options.clock.now(), done, new Map());
     });
   }
 
@@ -534,7 +534,7 @@ export class NfsClaims implements Arbiter {
   }
 }
 
-type LeftAnswered = (left: readonly LeftLock[], now: number) => void;
+type LeftAnswered = (left: LeftNames, now: number) => void;
 
 /** The journals of a directory on NFS. They are written a little later than the answers of the daemon. */
 class RemoteJournals implements SessionJournals {
@@ -601,10 +601,10 @@ class RemoteJournals implements SessionJournals {
     });
   }
 
-  left(done: (left: readonly LeftLock[]) => void): void {
+  left(done: (left: LeftNames) => void): void {
     const finish = this.#inTime(done);
     this.#lanes.send(COMMON_LANE, { op: "left" }, (answer, now) => {
-      finish(answer.type === "left" ? answer.left : [], now);
+      finish(answer.type === "left" ? answer.left : new Map(), now);
     });
   }
 

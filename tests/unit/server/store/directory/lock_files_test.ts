@@ -10,7 +10,11 @@ import { type Mode, MODES } from "../../../../../client/protocol/modes.ts";
 import { lockNameFault } from "../../../../../client/protocol/names.ts";
 import { ERRNO } from "../../../../../ffi/errno.ts";
 import { LOCK_TO_END, LOCK_WRITE } from "../../../../../ffi/file_calls.ts";
-import { IDLE_FILE_MS, TIDY_INTERVAL_MS } from "../../../../../server/store/directory/claims.ts";
+import {
+  IDLE_FILE_MS,
+  SWEEP_INTERVAL_MS,
+  TIDY_INTERVAL_MS,
+} from "../../../../../server/store/directory/claims.ts";
 import {
   type ByteRange,
   claimRange,
@@ -51,7 +55,7 @@ Deno.test("a lock file is made for a lock, kept for the next one, and removed wh
   bench.pass(3 * TIDY_INTERVAL_MS);
   equal(openFiles(daemon), 0);
   deepEqual(bench.lockFiles(), []);
-  equal(daemon.nextDueMs, Infinity);
+  equal(daemon.nextDueMs, SWEEP_INTERVAL_MS, "nothing is due but the next sweep");
 });
 
 Deno.test("the files that a killed daemon had open are removed by the next one, but for those that matter", () => {
@@ -73,8 +77,28 @@ Deno.test("the files that a killed daemon had open are removed by the next one, 
   bench.pass(60_000 + LONG_MS);
   deepEqual(bench.lockFiles(), ["foreign.lck", "held.lck", "valued.lck"]);
   equal(openFiles(next), 0);
-  equal(next.nextDueMs, Infinity);
+  equal(next.nextDueMs, SWEEP_INTERVAL_MS);
 });
+
+for (const isFull of [false, true]) {
+  const when = isFull ? "when the disk is full" : "within an hour";
+  Deno.test(`so are those whose clients might have come back, and did not: ${when}`, () => {
+    using bench = new StoreBench();
+    const killed = bench.daemon({ saves: true });
+    killed.grant(1, "EX", { graceMs: 5_000 });
+    killed.kill();
+    const next = bench.daemon({ saves: true });
+    bench.pass(6_000);
+    deepEqual(bench.lockFiles(), ["x.lck"]);
+    if (isFull) {
+      next.calls.fail({ kind: "open", errno: ERRNO.ENOSPC });
+      equal(next.refusal(1, "EX", { name: "new" }), "STORE_UNAVAILABLE");
+      next.calls.heal();
+    } else bench.nowMs += SWEEP_INTERVAL_MS;
+    bench.pass(2 * TIDY_INTERVAL_MS);
+    deepEqual(bench.lockFiles(), []);
+  });
+}
 
 Deno.test("so are those of names that are too long for a file name", () => {
   for (const sole of [false, true]) {

@@ -795,6 +795,33 @@ Deno.test("[P-41] [P-100] a kept lock of a dead daemon is listed with its client
   deepEqual(answer.names[0]?.held.map(({ client }) => client), [{ name: "rotate" }]);
 });
 
+Deno.test("[P-41] [P-86] a list looks only at those locks of a dead daemon that it shows, also after a resume", () => {
+  using bench = new StoreBench();
+  const one = bench.daemon({ saves: true });
+  for (let id = 1; id <= 1_000; id++) {
+    one.grant(id, "PR", { ...GRACED, session: "eve", name: `eve/${id % 50}` });
+  }
+  for (const session of ["ana", "ben"]) one.grant(1, "PR", { ...GRACED, session });
+  one.kill();
+  const other = bench.daemon({ saves: true });
+  // Each look at a lock asks for the time.
+  let looks = 0;
+  Object.defineProperty(bench, "wallOffsetMs", { get: () => (looks++, BENCH_START_MS) });
+  const holders = () => {
+    looks = 0;
+    other.store.list("s" as SessionId, 1, { prefix: "x", after: "", shows: () => true, limit: 100 });
+    ok(looks < 50, `${looks} looks`);
+    const answer = other.effects.at(-1);
+    ok(answer?.type === "listed");
+    return answer.names.flatMap(({ held }) => held.map(({ session }) => session));
+  };
+  deepEqual(holders(), ["ana", "ben"]);
+  ok(other.adopt("ben"));
+  deepEqual(holders(), ["ben", "ana"]);
+  other.release(1, "ben");
+  deepEqual(holders(), ["ana"]);
+});
+
 Deno.test("[P-41] a lock of a dead daemon is listed for the grace of its own session, not for the longest", () => {
   using bench = new StoreBench();
   const one = bench.daemon({ saves: true });
