@@ -71,6 +71,11 @@ export class Connection implements TransportEvents {
     return this.#error;
   }
 
+  /** Whether it has failed because nothing was heard of the server. */
+  get wasSilent(): boolean {
+    return this.#silentBeats === SILENT_BEATS_MAX;
+  }
+
   /** Renews leases while the program is busy; undefined without `liveness: "process"`. */
   get renewer(): Renewer | undefined {
     return this.#transport?.renewer;

@@ -45,7 +45,7 @@ const RESUME_MS_MAX = 1_000;
  * How long a server may be silent before the next one is tried beside it, and the last one before all are
  * tried again, in milliseconds. A resume gives each the longer time: a new hello ends the one before.
  */
-const NEXT_MS = 1_000;
+export const NEXT_MS = 1_000;
 const ROUND_MS = 5_000;
 /**
  * How long an attempt then goes on, in milliseconds: each look-up of a name takes 5 s when the first name
@@ -417,9 +417,10 @@ export class Failover implements SessionEvents {
   async #resume(entry: Entry, search: AbortController): Promise<void> {
     const { session, address: home } = entry;
     const { servers, reconnect } = this.#options;
-    // Another daemon of the directory continues the session once this one has ended.
-    const places = [home, ...servers.filter((address) => address !== home)];
     const isCluster = session.hello.guarantee === "quorum";
+    const others = servers.filter((address) => address !== home);
+    // Another daemon of a directory continues the session only once this one has ended.
+    const places = isCluster && session.wasSilent ? [...others, home] : [home, ...others];
     // Until the first request is recorded, others may not know the session. It would get that lock later.
     const knownMs = this.clock.now() + (session.locks.size === 0 && !session.isIdle ? RECORD_MS : 0);
     const rounds = this.#rounds;

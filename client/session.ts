@@ -88,6 +88,7 @@ export class Session implements ConnectionListener, LockSession {
   /** The server's last refusal to resume the session. */
   #refusal: LockError | undefined;
   #isDraining = false;
+  #wasSilent = false;
   #end: ConnectionError | undefined;
 
   private constructor(options: SessionOptions) {
@@ -139,6 +140,11 @@ export class Session implements ConnectionListener, LockSession {
   /** The credentials to resume the session; undefined without a grace. */
   get identity(): Resume | undefined {
     return this.#identity;
+  }
+
+  /** Whether its last connection was given up because the server was silent. */
+  get wasSilent(): boolean {
+    return this.#wasSilent;
   }
 
   get refusal(): LockError | undefined {
@@ -290,6 +296,7 @@ export class Session implements ConnectionListener, LockSession {
     this.#validity?.look();
     this.locks.forEach((lock) => lock.look());
     this.#connection = undefined;
+    this.#wasSilent = connection.wasSilent;
     // A server that speaks another protocol will not change; a draining one has no locks of ours.
     const isDone = error.code === "UNSUPPORTED" || (this.#isDraining && this.isIdle);
     if (this.#identity === undefined || isDone) this.over(error);

@@ -9,13 +9,13 @@
  * @module
  */
 import { lstatSync, readFileSync, rmSync, writeFileSync } from "node:fs";
-import { onAbort } from "../abort.ts";
+import { abortingWith, onAbort } from "../abort.ts";
 import { dialer } from "../address.ts";
 import type { Client } from "../client.ts";
 import { RUNTIME_CLOCK } from "../clock.ts";
 import { Connection, type ConnectionListener, Requests } from "../connection.ts";
 import { ConnectionError, LockError, LockLostError } from "../errors.ts";
-import { backoffMs, LASTING_CODES, pause, refusal, ROUND_MS_MIN } from "../failover.ts";
+import { backoffMs, LASTING_CODES, NEXT_MS, pause, refusal, ROUND_MS_MIN } from "../failover.ts";
 import type { Lock } from "../lock.ts";
 import { LIFE_MS_MAX } from "../protocol/limits.ts";
 import type { HelloAnswer, Resume, ServerMessage } from "../protocol/messages.ts";
@@ -300,6 +300,8 @@ function keyFileError(verb: string, path: string, error: unknown): UsageError {
 const ENDED = "the lock had ended before: its time was over, it was released, or its session was kicked";
 const UNKNOWN = `${ENDED}; or it was acquired at other daemons, or with the access key of another subject`;
 
+const SILENT = new ConnectionError("no answer in time", { code: "UNREACHABLE" });
+
 /** How often a command resumes a session again that other commands took over. */
 const TAKEOVERS_MAX = 10;
 
@@ -316,11 +318,16 @@ async function resume(key: Resume, servers: Servers): Promise<ResumedSession> {
     const failures: LockError[] = [];
     for (const address of addresses) {
       const leftMs = untilMs - RUNTIME_CLOCK.now();
-      const signal = AbortSignal.timeout(Math.max(1, Math.round(leftMs / addresses.length)));
+      const silence = abortingWith(AbortSignal.timeout(Math.max(1, Math.round(leftMs / addresses.length))));
+      // The lock may end while one is silent: the next is tried soon, and each has more time in each round.
+      const aloneMs = Math.min(NEXT_MS * 2 ** round, leftMs);
+      const next = addresses.length > 1 ? setTimeout(() => silence.abort(SILENT), aloneMs) : undefined;
       try {
-        return await resumeAt(address, { key, servers, signal });
+        return await resumeAt(address, { key, servers, signal: silence.signal });
       } catch (error) {
         failures.push(refusal(address, error));
+      } finally {
+        clearTimeout(next);
       }
     }
     // Says more than that others are away, or do not know the session.
@@ -376,7 +383,7 @@ class ResumedSession implements ConnectionListener {
   async open(address: URL, { key, servers: { accessKey, ca }, signal }: ResumeOptions): Promise<void> {
     onAbort(signal, () => {
       this.leave();
-      this.requests.end(new ConnectionError("no answer in time", { code: "UNREACHABLE" }));
+      this.requests.end(SILENT);
     });
     await this.#connection.open(await dialer({ ca })(address, signal));
     const hello = { version: PROTOCOL_VERSION, accessKey: accessKey() };

@@ -428,17 +428,20 @@ function environmentOf(lock: Lock): Record<string, string | undefined> {
  * A signal ends it.
  */
 const RELEASE_MS = 10_000;
+/** In a cluster a silent daemon is left for another one within half of the grace, and within this time. */
+const LEAVE_MS_MAX = 60_000;
 /** In that time a daemon that is there has answered, in milliseconds. */
 const ANSWER_MS = 1_000;
 
 /** Runs a command that goes on when its lock is lost: the loss is only reported. */
-async function runToItsEnd({ lock, plan, signals }: HeldRun, child: Child): Promise<number> {
+async function runToItsEnd(run: HeldRun, child: Child): Promise<number> {
+  const { lock } = run;
   const tellLoss = () => tell((lock.signal.reason as Error).message);
   if (lock.signal.aborted) tellLoss();
   const unlisten = onAbort(lock.signal, tellLoss);
   const code = await child.ended;
   unlisten();
-  if (lock.held) await release(lock, code === 0 ? plan.everyMs : undefined, signals.waiting);
+  if (lock.held) await release(run, code);
   return code;
 }
 
@@ -447,13 +450,14 @@ async function runToItsEnd({ lock, plan, signals }: HeldRun, child: Child): Prom
  * identifies all of its processes.
  */
 async function runGuarded(
-  { client, lock, plan, signals }: HeldRun,
+  run: HeldRun,
   { times, mark, start }: {
     readonly times: LockTimes;
     readonly mark: string;
     readonly start: () => Child;
   },
 ): Promise<number> {
+  const { client, lock, signals } = run;
   const watchdog = new Watchdog({ mark, killAfterMs: times.killAfterMs });
   const status = client.status();
   try {
@@ -471,8 +475,7 @@ async function runGuarded(
     supervisor.stop();
     if (!supervisor.hasGivenUp && !watchdog.hasActed) {
       // Processes that the command left in the background go on during the release.
-      const doneFor = code === 0 ? plan.everyMs : undefined;
-      const [isReleased] = await Promise.all([release(lock, doneFor, signals.waiting), watchdog.stop()]);
+      const [isReleased] = await Promise.all([release(run, code), watchdog.stop()]);
       return isReleased ? code : EXIT_CODES.lost;
     }
     if (supervisor.hasGivenUp) await supervisor.over;
@@ -524,10 +527,12 @@ async function followConnection(
 }
 
 /**
- * Releases the lock, and first records that its work is done, if it is: for the period `doneForMs`. Resolves
- * to false when the lock was lost before, so that it did not cover the whole run of the command.
+ * Releases the lock of a command that ended with `code`, and first records that its work is done, if it is.
+ * Resolves to false when the lock was lost before, so that it did not cover the whole run of the command.
  */
-async function release(lock: Lock, doneForMs: number | undefined, signal: AbortSignal): Promise<boolean> {
+async function release({ client, lock, plan, signals }: HeldRun, code: number): Promise<boolean> {
+  const doneForMs = code === 0 ? plan.everyMs : undefined;
+  const leaveMs = lock.guarantee === "quorum" ? Math.min(Math.ceil(client.grace / 2), LEAVE_MS_MAX) : 0;
   const names = lock.names.join(" ");
   const isDone = doneForMs !== undefined;
   let isRecorded = !isDone;
@@ -536,7 +541,7 @@ async function release(lock: Lock, doneForMs: number | undefined, signal: AbortS
     // Work that was not recorded would be done again: this is tried for as long as the lock is held.
     if (isDone) await lock.markDone();
     isRecorded = true;
-    onAbort(AbortSignal.timeout(RELEASE_MS), () => impatient.abort());
+    onAbort(AbortSignal.timeout(leaveMs + RELEASE_MS), () => impatient.abort());
     await lock.release();
   })();
   // When it is given up, this process ends.
@@ -544,7 +549,7 @@ async function release(lock: Lock, doneForMs: number | undefined, signal: AbortS
   try {
     // A signal that comes while the daemon is there does not keep the work from being recorded.
     const isQuick = await isSettledFirst(released, AbortSignal.timeout(ANSWER_MS));
-    if (isQuick || await isSettledFirst(released, signal, impatient.signal)) {
+    if (isQuick || await isSettledFirst(released, signals.waiting, impatient.signal)) {
       await released;
       // Who repairs a job by hand should know that the next run may be left out.
       if (isDone && isatty(2)) {

@@ -171,6 +171,8 @@ const KILL_AFTER_MS_DEFAULT = 5_000;
  * reconnecting, and for renewals, which are sent when a third of the time has passed.
  */
 const CLEAN_UP_SHARE_MAX = 1 / 2;
+/** By default the grace is at least this many times as long: leaving a silent daemon takes half of it. */
+const GRACE_FACTOR = 3;
 /** The reserve for killing processes: a share of the shortest time, and at most this many milliseconds. */
 const RESERVE_SHARE = 1 / 20;
 const RESERVE_MS_MAX = 250;
@@ -205,8 +207,8 @@ export type GivenTimes =
  * ```ts
  * import { equal } from "node:assert/strict";
  *
- * equal(fitTimes({ isGentle: true, graceMs: 4_000 }).killAfterMs, 2_000);
- * equal(fitTimes({ isGentle: true, killAfterMs: 30_000 }).graceMs, 60_000);
+ * equal(fitTimes({ isGentle: true, graceMs: 6_000 }).killAfterMs, 2_000);
+ * equal(fitTimes({ isGentle: true, killAfterMs: 30_000 }).graceMs, 90_000);
  * equal(fitTimes({ isGentle: true, everyMs: 72_000_000 }).graceMs, 600_000);
  * ```
  *
@@ -218,7 +220,7 @@ export function fitTimes({ isGentle, ttlMs, maxHoldMs, atLeastMs, ...given }: Gi
   const graceMs = given.graceMs ?? Math.max(
     GRACE_MS_DEFAULT,
     Math.min(ONCE_GRACE_MS_DEFAULT, Math.floor((given.everyMs ?? 0) / 4)),
-    cleanUpMs / CLEAN_UP_SHARE_MAX,
+    cleanUpMs * GRACE_FACTOR,
     atLeastMs ?? 0,
   );
   const lives = [
@@ -242,7 +244,9 @@ export function fitTimes({ isGentle, ttlMs, maxHoldMs, atLeastMs, ...given }: Gi
     );
   }
   const shortestMs = Math.min(...lives.map(({ ms = Infinity }) => ms));
-  const fittingMs = Math.min(KILL_AFTER_MS_DEFAULT, Math.floor(shortestMs * CLEAN_UP_SHARE_MAX));
+  const fittingMs = Math.floor(
+    Math.min(KILL_AFTER_MS_DEFAULT, shortestMs * CLEAN_UP_SHARE_MAX, (graceMs || Infinity) / GRACE_FACTOR),
+  );
   const killAfterMs = isGentle ? given.killAfterMs ?? fittingMs : 0;
   const leadMs = killAfterMs + Math.min(RESERVE_MS_MAX, shortestMs * RESERVE_SHARE);
   return { graceMs, killAfterMs, ttlMs, maxHoldMs, atLeastMs, leadMs };

@@ -271,6 +271,16 @@ Deno.test("a command with -n goes on trying when its daemon falls silent after t
     equal((await running).output, "ran\n");
   }));
 
+Deno.test("renew and release go on to the next daemon when the first one is silent", () =>
+  scene(async ({ tcpPort, url }, keyFile) => {
+    using silent = await Relay.open(tcpPort);
+    silent.mute();
+    const servers = `distrilock://127.0.0.1:${silent.port},${url}`;
+    await run(servers, `acquire deploy --ttl 20s --key-file ${keyFile}`, 0);
+    for (const verb of ["renew", "release"]) await run(servers, `${verb} --key-file ${keyFile}`, 0);
+    await run(url, "lock -n deploy -- true", 0);
+  }));
+
 Deno.test("acquire, renew and release refuse what they cannot do", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path, ["--grace-max", "1m"]);

@@ -4,11 +4,20 @@
  * @module
  */
 import { deepEqual, equal, match, ok } from "node:assert/strict";
+import { connect } from "../../../client/mod.ts";
 import { runCommand, startCommand } from "../../support/command.ts";
-import { locksOfVisitors, scrape, startDaemonProcess, temporaryDirectory } from "../../support/daemon.ts";
+import {
+  locksOfVisitors,
+  scrape,
+  startDaemonProcess,
+  startOnEtcd,
+  temporaryDirectory,
+} from "../../support/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../../support/etcd_cluster.ts";
 import { eventually, within } from "../../support/eventually.ts";
+import { FakeEtcd } from "../../support/fake_etcd.ts";
 import { overTcp } from "../../support/hostile_input.ts";
+import { Relay } from "../../support/relay.ts";
 
 Deno.test({
   name: "[P-18] a command without a grace is not ended while the cluster is well, however short its leases",
@@ -126,4 +135,22 @@ Deno.test({
     match((await piped("TRY y 60000 n1")).join(), /^GIVE n1 \d+$/);
     ok(await isFree("x") && await isFree("y"));
   },
+});
+
+Deno.test("a command that ends while its daemon is silent releases its lock at another one", async () => {
+  const etcd = new FakeEtcd();
+  await using home = await startOnEtcd({ etcd });
+  await using other = await startOnEtcd({ etcd, run: "other" });
+  await using client = await connect(other.url);
+  using relay = await Relay.open(home.tcpPort);
+  const servers = `distrilock://127.0.0.1:${relay.port},${other.url}`;
+  // With this grace a silence is noticed after 12 to 16 s.
+  const words = ["lock", "job", "--grace", "36s", "--", "sh", "-c", "echo runs; cat"];
+  await using command = startCommand(servers, words);
+  await eventually("it runs", () => command.output === "runs\n");
+  relay.freeze();
+  relay.mute();
+  await command.feed("");
+  equal((await within("the command ends", command.status, 30_000)).code, 0);
+  equal((await client.who("job")).heldCount, 0, command.errors);
 });

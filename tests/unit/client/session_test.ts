@@ -571,6 +571,20 @@ Deno.test("Client takes a silent server for gone early enough to go on within th
   ok(opened.server.isClosed);
 });
 
+Deno.test("Client tries the other daemons of a cluster before one that it has left for its silence", async () => {
+  const cases = [["quorum", true, "two"], ["quorum", false, "one"], ["local", true, "one"]] as const;
+  for (const [guarantee, isSilent, next] of cases) {
+    const opened = await openClient({ grace: GRACE_MS }, ["distrilock://one", "distrilock://two"], {
+      guarantee,
+    });
+    await grantedLock(opened, "a");
+    if (!isSilent) opened.server.cut();
+    while (opened.network.dialled.length < 2) await opened.clock.advance(100);
+    equal(opened.network.dialled[1]?.address, next);
+    await opened.client.close();
+  }
+});
+
 Deno.test("onExpiring warns when a third of the grace is left and nothing was heard", async () => {
   const opened = await openGraceful();
   let warned = 0;

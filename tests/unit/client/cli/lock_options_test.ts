@@ -14,6 +14,7 @@ import {
   type LockPlan,
   readLockPlan,
 } from "../../../../client/cli/lock_options.ts";
+import { withoutMargin } from "../../../../client/lease.ts";
 
 const LOCK = COMMANDS.find(({ name }) => name === "lock")!;
 
@@ -124,7 +125,8 @@ Deno.test("fitTimes lets the defaults give way to what was said", () => {
     return [graceMs, killAfterMs];
   };
   deepEqual(fitted({}), [30_000, 5_000]);
-  deepEqual(fitted({ graceMs: 3_000 }), [3_000, 1_500]);
+  deepEqual(fitted({ graceMs: 3_000 }), [3_000, 1_000]);
+  deepEqual(fitted({ killAfterMs: 30_000 }), [90_000, 30_000]);
   deepEqual(fitted({ killAfterMs: 9_000 }), [30_000, 9_000]);
   deepEqual(fitted({ ttlMs: 2_000 }), [30_000, 1_000]);
   deepEqual(fitted({ maxHoldMs: 1_000 }), [30_000, 500]);
@@ -146,6 +148,15 @@ Deno.test("fitTimes asks nobody to end where the command is killed at once", () 
   const times = fitTimes({ isGentle: false, graceMs: 2_000, killAfterMs: 60_000 });
   equal(times.killAfterMs, 0);
   ok(times.leadMs <= 100);
+});
+
+Deno.test("fitTimes by default leaves half of the grace to go from a silent daemon to another", () => {
+  for (const ms of [1_000, 3_000, 10_000, 15_000, 30_000, 600_000]) {
+    for (const given of [{ graceMs: ms }, { killAfterMs: ms }]) {
+      const { graceMs, leadMs } = fitTimes({ ...GENTLE, ...given });
+      ok(withoutMargin(graceMs) - leadMs > graceMs / 2, JSON.stringify(given));
+    }
+  }
 });
 
 Deno.test("fitTimes always leaves time for a renewal that comes after a third", () => {
