@@ -79,6 +79,8 @@ export class WaitQueue {
   size = 0;
   /** The number of those that wait for several names. */
   severalSize = 0;
+  /** Whether it was searched for waiters to grant since anything has {@link ended} that blocked one here. */
+  isSearched = true;
 
   /** Adds a waiter in the order of its arrival. */
   add(place: Place): void {
@@ -97,6 +99,12 @@ export class WaitQueue {
     if (--this.#counts[place.mode] === 0) this.modes &= ~MODE_BIT[place.mode];
     this.#countAccount(place, -1);
     this.size--;
+    this.ended(place.mode);
+  }
+
+  /** Notes that a lock, a conversion or a wait in `mode` has ended at this name. */
+  ended(mode: Mode): void {
+    if (CONFLICTS[mode] & this.modes) this.isSearched = false;
   }
 
   /** The number of waiters of an account. */

@@ -77,6 +77,8 @@ export class LockRequest implements Timed {
   isSaved = false;
   /** Whether its session has released it, though its names stay taken. */
   isKept = false;
+  /** The index of a place that blocked it when it was looked at last: a hint. */
+  blockedAt = 0;
   /** Its names, sorted. */
   places: readonly Place[] = [];
   /** When the wait began or, once held, when the lock was granted: monotonic milliseconds. */

@@ -202,6 +202,7 @@ export class Resource {
     assert(converting && converting.all.delete(conversion), "a conversion is removed once");
     const sameMode = converting.byMode[conversion.mode];
     sameMode.delete(conversion);
+    this.queue?.ended(conversion.mode);
     if (sameMode.size === 0) this.convertingModes &= ~MODE_BIT[conversion.mode];
   }
 
@@ -231,6 +232,7 @@ export class Resource {
 
   #discount(place: Place): void {
     this.#heldByMode?.[place.mode].delete(place);
+    this.queue?.ended(place.mode);
     if (--this.#counts[place.mode] === 0) this.heldModes &= ~MODE_BIT[place.mode];
   }
 }

@@ -460,13 +460,15 @@ export class LockTable {
     this.#emit({ type: "broken", session, request, parties });
     this.#lose(meant, now, "broken", reason);
     for (const party of left) this.#answers.onHappening?.({ what: "broken", name, party, reason });
-    if (left.length > 0) this.#resettle({ name }, now);
+    if (left.length > 0) this.retry(name, now);
   }
 
   // Calls from the claims
 
   /** Grants what can be granted, since the locks of other processes on a name may have changed. */
   retry(name: string, now: number): void {
+    const queue = this.resources.get(name)?.queue;
+    if (queue) queue.isSearched = false;
     this.#resettle({ name }, now);
   }
 
@@ -840,7 +842,7 @@ export class LockTable {
       const passed = each === resource ? refused : NOTHING;
       if (passed === NOTHING && this.#isSearchedLater(each, now)) continue;
       if (each.conversions.size > 0) this.#promoteConversions(each, now, passed.modes);
-      if (each.queue?.size) this.#promoteWaiters(each, { now, passed, touched });
+      if (each.queue?.size && !isSearchedInVain(each)) this.#promoteWaiters(each, { now, passed, touched });
       this.#claims.settle(each.name, union(each.claimedModes), now, isOneOfMany);
       this.#dropIfEmpty(each);
     }
@@ -892,10 +894,10 @@ export class LockTable {
   ): void {
     let { modes } = passed;
     const tried = new Set([passed.request]);
-    const ready = ({ request }: Place) => {
-      return !tried.has(request) &&
-        hasEnough(request, (other) => other.resource === resource || other.resource.lets(other));
-    };
+    const isKeptOut = (place: Place) => place.request.places.length > 1 && this.#claims.keptOut(place);
+    const isFree = (place: Place) =>
+      (place.resource === resource || place.resource.lets(place)) && !isKeptOut(place);
+    const ready = ({ request }: Place) => !tried.has(request) && hasEnough(request, isFree);
     const touchOthers = (places: readonly Place[]) => {
       // A name that was processed already is added again at the end.
       for (const { resource: other } of places) {
@@ -925,16 +927,19 @@ export class LockTable {
       // At names that it does not take, waiters behind it have one less before them.
       if (request.state === "ended" || request.places.length < places.length) touchOthers(places);
     };
+    resource.queue!.isSearched = false;
     let found: number;
     do {
       found = 0;
       for (const head of resource.queue?.free(() => resource.modesAhead, () => modes, ready) ?? []) {
         promote(head);
         found++;
-        // A request that another process blocks is tried again each time. Others must be granted as well.
-        if (head.request.state !== "waiting" && this.#isPromotedLater(resource, now)) return;
+        // The next search must get further: it would begin with a request that still waits, and is ready.
+        const isPassed = head.request.state !== "waiting" || !hasEnough(head.request, isFree);
+        if (isPassed && this.#isPromotedLater(resource, now)) return;
       }
     } while (found > 0);
+    resource.queue!.isSearched = true;
   }
 
   /** Handles the `"later"` answer for a place. */
@@ -978,6 +983,7 @@ export class LockTable {
     }
     for (const { resource } of request.places) {
       const modes = waits && resource === place.resource ? MODE_BIT[place.mode] : 0;
+      if (resource.queue) resource.queue.isSearched = false;
       this.#resettle(resource, now, { modes, request: tried });
     }
   }
@@ -1100,8 +1106,20 @@ function resourcesOfAll(requests: readonly LockRequest[]): Set<Resource> {
   return new Set(requests.flatMap(({ places }) => places.map(({ resource }) => resource)));
 }
 
+/**
+ * Whether a queue is long, and nothing has ended since its last search that was in the way of its waiters. At
+ * a directory, every path lock below it would else pay for all waits below it.
+ */
+function isSearchedInVain({ queue, conversions }: Resource): boolean {
+  return !!queue?.isSearched && queue.severalSize >= LONG_QUEUE && conversions.size === 0;
+}
+
 /** Whether enough places of a request are free. */
-function hasEnough({ places, enough }: LockRequest, isFree: (place: Place) => boolean): boolean {
-  if (enough === places.length) return places.every(isFree);
-  return places.filter(isFree).length >= enough;
+function hasEnough(request: LockRequest, isFree: (place: Place) => boolean): boolean {
+  const { places, enough } = request;
+  if (enough < places.length) return places.filter(isFree).length >= enough;
+  // What blocked it last mostly still does.
+  const last = places[request.blockedAt];
+  if (last && !isFree(last)) return false;
+  return (request.blockedAt = places.findIndex((place) => !isFree(place))) < 0;
 }

@@ -28,7 +28,7 @@ import { assert } from "../base/assert.ts";
 import type { Task, Timers } from "../base/deadlines.ts";
 import type { YieldWish } from "../lock/commands.ts";
 import type { Happening, Refused, SessionId, Store } from "../store/store.ts";
-import type { Access } from "./access.ts";
+import { type Access, OPEN_ACCESS } from "./access.ts";
 
 export interface WatchEvent {
   readonly type: "event";
@@ -57,7 +57,7 @@ export interface Watching {
 
 export type WatchEffect = Watching | WatchEvent | WatchResync;
 
-type Rights = Pick<Access, "keyId" | "allows">;
+type Rights = Pick<Access, "keyId" | "allows" | "account">;
 
 export interface WatchesOptions {
   readonly limits: {
@@ -97,9 +97,12 @@ const LOOKS_PER_TICK = 3_000;
 const LOOKS_PER_SESSION = 60;
 /** Limit of work between two ticks for sessions that cannot wait for their round, in such checks. */
 export const EARLY_LOOKS_MAX = 60_000;
+/** Limit of work for one account in one round, if others have watches too: its further ones fall behind. */
+export const ROUND_LOOKS_MAX = 700_000;
 
 interface Watcher {
   readonly session: SessionId;
+  readonly account: string | undefined;
   readonly watches: Map<number, Watch>;
   /** The number of events before it was told last. */
   toldCount: number;
@@ -111,6 +114,15 @@ interface Watch {
   readonly prefix: string;
   seq: number;
   isBehind: boolean;
+  /** All watches of its prefix, while it follows. */
+  sharers?: ReadonlySet<Watch>;
+}
+
+/** The numbers of the kept events of one prefix, in rising order. */
+interface Events {
+  all: number[];
+  /** Those that each access key may read, of the first `checked` ones. */
+  readonly byKey: Map<unknown, { checked: number; readonly readable: number[] }>;
 }
 
 /** Watches of one prefix, by their access keys. */
@@ -121,6 +133,8 @@ interface Round {
   readonly beganMs: number;
   readonly endCount: number;
   readonly watches: Iterator<Watch, undefined>;
+  /** The work for each account so far. */
+  readonly looks: Map<string | undefined, number>;
 }
 
 export class Watches {
@@ -138,6 +152,10 @@ export class Watches {
   /** The latest events, and the number of earlier ones. */
   #happenings: Happening[] = [];
   #forgottenCount = 0;
+  /** The same for each of {@link #byPrefix}: a session costs no time for events that it is not told. */
+  readonly #events = new Map<ReadonlySet<Watch>, Events>();
+  /** The number of sessions with watches of each account. */
+  readonly #accounts = new Map<string | undefined, number>();
   /** The watches to be told in the next round: some of {@link #byPrefix}. */
   #concerned = new Set<ReadonlySet<Watch>>();
   /** Some of {@link #byPrefix} for which events were dropped in this round. */
@@ -201,7 +219,10 @@ export class Watches {
     if (!watcher || !watch) return false;
     this.tellAll(session);
     watcher.watches.delete(id);
-    if (watcher.watches.size === 0) this.#bySession.delete(session);
+    if (watcher.watches.size === 0) {
+      this.#bySession.delete(session);
+      this.#countAccount(watcher, -1);
+    }
     if (!this.#behind.delete(watch)) this.#byPrefix.delete(watch.prefix, watch);
     if (this.#bySession.size === 0) this.#options.listen(false);
     return true;
@@ -233,8 +254,12 @@ export class Watches {
     const found = this.#byPrefix.find(name);
     if (found.length === 0) return;
     for (const watches of found) {
-      if (this.#happenings.length < UNTOLD_MAX) this.#concerned.add(watches);
-      else this.#drop(watches, name);
+      if (this.#happenings.length < UNTOLD_MAX) {
+        this.#concerned.add(watches);
+        this.#events.getOrInsertComputed(watches, () => ({ all: [], byKey: new Map() })).all.push(
+          this.#count,
+        );
+      } else this.#drop(watches, name);
     }
     if (this.#happenings.length < UNTOLD_MAX) this.#happenings.push(happening);
     this.#arm();
@@ -259,7 +284,7 @@ export class Watches {
 
   #addByKey(byKey: ByKey, watch: Watch): void {
     const rights = this.#options.accessOf(watch.watcher.session);
-    byKey.getOrInsertComputed(rights?.keyId ?? rights, () => ({ rights, watches: [] })).watches.push(watch);
+    byKey.getOrInsertComputed(keyOf(rights), () => ({ rights, watches: [] })).watches.push(watch);
   }
 
   /** Tells all watches, soon, that they missed events. */
@@ -302,7 +327,12 @@ export class Watches {
     for (let looks = 0; looks < LOOKS_PER_TICK;) {
       const watcher = round.watches.next().value?.watcher;
       if (!watcher) return this.#endRound(round, now);
-      if (watcher.toldCount < round.endCount) looks += LOOKS_PER_SESSION + this.#tellAll(watcher);
+      if (watcher.toldCount >= round.endCount) continue;
+      const before = round.looks.get(watcher.account) ?? 0;
+      if (before > ROUND_LOOKS_MAX && this.#accounts.size > 1) this.#leaveBehind(watcher);
+      const told = this.#tellAll(watcher);
+      round.looks.set(watcher.account, before + (told > 0 ? LOOKS_PER_SESSION + told : 0));
+      looks += LOOKS_PER_SESSION + told;
     }
   }
 
@@ -329,19 +359,27 @@ export class Watches {
     if (this.#bySession.size === 0) this.#options.listen(true);
     let watcher = this.#bySession.get(session);
     if (!watcher) {
-      watcher = { session, watches: new Map(), toldCount: this.#count };
+      const account = this.#options.accessOf(session)?.account;
+      watcher = { session, account, watches: new Map(), toldCount: this.#count };
       this.#bySession.set(session, watcher);
+      this.#countAccount(watcher, 1);
     }
-    const watch = { watcher, id, prefix, seq: 0, isBehind: false };
+    const watch: Watch = { watcher, id, prefix, seq: 0, isBehind: false };
     watcher.watches.set(id, watch);
     this.#follow(watch);
     return watch;
   }
 
+  #countAccount({ account }: Watcher, change: 1 | -1): void {
+    const count = (this.#accounts.get(account) ?? 0) + change;
+    if (count > 0) this.#accounts.set(account, count);
+    else this.#accounts.delete(account);
+  }
+
   #beginRound(now: number): Round {
     const watches = this.#concerned.values().flatMap((sharers) => sharers);
     this.#concerned = new Set();
-    return { beganMs: now, endCount: this.#count, watches };
+    return { beganMs: now, endCount: this.#count, watches, looks: new Map() };
   }
 
   #endRound({ beganMs, endCount }: Round, now: number): void {
@@ -350,28 +388,53 @@ export class Watches {
     this.#restEndsMs = now + (now - beganMs);
     this.#happenings = this.#happenings.slice(endCount - this.#forgottenCount);
     this.#forgottenCount = endCount;
+    for (const [sharers, events] of this.#events) {
+      events.all = events.all.slice(indexFrom(events.all, endCount));
+      events.byKey.clear();
+      if (events.all.length === 0) this.#events.delete(sharers);
+    }
   }
 
   /** Tells a session all events that are new to it. Returns the number of checks that this took. */
   #tellAll(watcher: Watcher): number {
-    const first = Math.max(0, watcher.toldCount - this.#forgottenCount);
+    const { session, watches, toldCount } = watcher;
     watcher.toldCount = this.#count;
-    if (watcher.watches.values().every(({ isBehind }) => isBehind)) return 0;
-    for (let index = first; index < this.#happenings.length; index++) {
-      const happening = this.#happenings[index] as Happening;
-      let mayHear: boolean | undefined;
-      for (const watch of watcher.watches.values()) {
-        if (watch.isBehind || !happening.name.startsWith(watch.prefix)) continue;
-        // Checked first: a session without the right must not learn of an event by a gap or a resync.
-        if (!(mayHear ??= this.#mayHear(watcher, happening.name))) break;
-        this.#tell(watch, happening);
+    const rights = this.#options.accessOf(session);
+    // A session without the right must not learn of an event by a gap or a resync, nor by this work.
+    const news = [...watches.values()].flatMap((watch) => {
+      const readable = rights ? this.#readable(watch, rights) : [];
+      const index = indexFrom(readable, toldCount);
+      return index < readable.length ? [{ watch, readable, index }] : [];
+    });
+    for (let looks = 0;; looks += news.length) {
+      let count = Infinity;
+      for (const { watch, readable, index } of news) {
+        if (!watch.isBehind) count = Math.min(count, readable[index] ?? Infinity);
+      }
+      const happening = this.#happenings[count - this.#forgottenCount];
+      if (!happening) return looks;
+      // The right may have been withdrawn since.
+      const mayHear = rights!.allows("read", happening.name);
+      for (const each of news) {
+        if (each.watch.isBehind || each.readable[each.index] !== count) continue;
+        each.index++;
+        if (mayHear) this.#tell(each.watch, happening);
       }
     }
-    return (this.#happenings.length - first) * watcher.watches.size;
   }
 
-  #mayHear({ session }: Watcher, name: string): boolean {
-    return this.#options.accessOf(session)?.allows("read", name) ?? false;
+  /** Returns the numbers of the kept events that a watch may be told. */
+  #readable({ sharers, isBehind }: Watch, rights: Rights): readonly number[] {
+    const events = isBehind ? undefined : this.#events.get(sharers!);
+    if (!events || rights.allows === OPEN_ACCESS.allows) return events?.all ?? [];
+    const own = events.byKey.getOrInsertComputed(keyOf(rights), () => ({ checked: 0, readable: [] }));
+    for (const count of events.all.slice(own.checked)) {
+      if (rights.allows("read", this.#happenings[count - this.#forgottenCount]!.name)) {
+        own.readable.push(count);
+      }
+    }
+    own.checked = events.all.length;
+    return own.readable;
   }
 
   #tell(watch: Watch, happening: Happening): void {
@@ -461,9 +524,26 @@ export class Watches {
   }
 
   #follow(watch: Watch): void {
-    const byKey = this.#overrun.get(this.#byPrefix.add(watch.prefix, watch));
+    watch.sharers = this.#byPrefix.add(watch.prefix, watch);
+    const byKey = this.#overrun.get(watch.sharers);
     if (byKey) this.#addByKey(byKey, watch);
   }
+}
+
+/** Returns what is the same for all who have the same rights. */
+function keyOf(rights: Rights | undefined): unknown {
+  return rights?.keyId ?? rights;
+}
+
+/** Returns the index of the first of some rising numbers that is at least `least`, or their count. */
+function indexFrom(numbers: readonly number[], least: number): number {
+  let [low, high] = [0, numbers.length];
+  while (low < high) {
+    const middle = (low + high) >>> 1;
+    if (numbers[middle]! < least) low = middle + 1;
+    else high = middle;
+  }
+  return low;
 }
 
 /** A prefix with its members; or one without, at which longer prefixes part. */

@@ -364,9 +364,11 @@ export class LocalClaims implements Claims {
     if (file) file.isAwaited = false;
   }
 
-  keptOut(): boolean {
-    // Trying takes no time, and a claim is released within the same turn.
-    return false;
+  keptOut({ resource: { name }, mode, request }: Candidate): boolean {
+    // Others find out at once by a try. But thousands of these would each take and release many claims.
+    if (!request?.hasWaited || request.wanted.names.length === 1) return false;
+    const file = this.#files.get(name);
+    return file !== undefined && file.heapIndex !== -1 && covers(mode, file.awaitedMode);
   }
 
   value(name: string): ValueBlock | undefined {
@@ -470,6 +472,7 @@ export class LocalClaims implements Claims {
     if (!file) return;
     if (!file.awaiting) file.backoffMs = RETRY_MS_MIN;
     this.beginAwaiting(name, mode, now);
+    if (file.heapIndex === -1 || covers(file.awaitedMode, mode)) file.awaitedMode = mode;
     if (file.heapIndex !== -1) return;
     file.dueMs = Math.max(now + file.backoffMs * (0.5 + Math.random() / 2), file.leaveUntilMs);
     file.backoffMs = Math.min(file.backoffMs * 1.5, RETRY_MS_MAX);

@@ -378,6 +378,8 @@ export class LockFile implements Timed {
   idleMs: number;
   /** Whether a request waits for a lock of other processes. */
   awaiting = false;
+  /** The weakest mode that was refused since the last try was scheduled. */
+  awaitedMode: Mode = "EX";
   /**
    * The mode for which another daemon waits, after this daemon's turn is over: the other gets the file when
    * the present holders have released it. NL: none.

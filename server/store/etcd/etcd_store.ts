@@ -121,6 +121,7 @@ import {
   refused,
   refuseWait,
   type Reply,
+  type Sending,
   SendOrder,
   unavailable,
 } from "./requests.ts";
@@ -245,7 +246,7 @@ export class EtcdStore implements Store {
   #breaks = 0;
   readonly #awaitedRevisions = new Set<{ readonly revision: number; readonly resolve: () => void }>();
   readonly #unanswered = new Shares("unanswered commands", UNANSWERED_MAX);
-  /** Lets each account have one costly try under way. Its names are those of accounts. */
+  /** Lets each account have one costly try or convert under way. Its names are those of accounts. */
   readonly #costlyTries = new SendOrder();
   /** The names of the locks and waits of each account. */
   readonly #used: Shares;
@@ -337,8 +338,7 @@ export class EtcdStore implements Store {
     if (turn) request.sending = sending;
     void this.#queue(request, async () => {
       request.sending = undefined;
-      const isCostly = waitMs === 0 && this.#isCrowded(request);
-      const costly = isCostly ? { names: [session.account], mode: "EX" } as const : undefined;
+      const costly = waitMs === 0 ? this.#asCostly(session, wanted) : undefined;
       try {
         // A try takes no place in a queue, so later requests need not wait for its answer.
         if (waitMs === 0) this.#order.leave(sending);
@@ -352,14 +352,17 @@ export class EtcdStore implements Store {
     });
   }
 
-  /** Whether very many keys may be in the way of a request: etcd reads them all to refuse it. */
-  #isCrowded({ names, wanted }: LocalRequest): boolean {
+  /**
+   * Returns an entry for {@link #costlyTries} if very many keys may be in the way of a request: etcd reads
+   * them all to refuse it.
+   */
+  #asCostly({ account }: EtcdSession, wanted: Sending): Sending | undefined {
     let keys = 0;
-    for (const name of names) {
+    for (const name of wanted.names) {
       const resource = this.#mirror.resources.get(name);
       if (resource?.blocks(modeAt(wanted, name))) keys += resource.held.size + resource.waiting;
     }
-    return keys >= CROWD_MIN;
+    return keys >= CROWD_MIN ? { names: [account], mode: "EX" } : undefined;
   }
 
   /** Returns the names of a request at which nothing is in its way, as far as the mirror knows. */
@@ -909,7 +912,15 @@ export class EtcdStore implements Store {
       this.#deadlines.remove(reply);
       this.#settle(session, reply);
       this.#setDue(begun, reply.dueMs);
-      await this.#convert(begun);
+      const costly = covers(lock.mode, mode)
+        ? undefined
+        : this.#asCostly(session, { names: lock.names, mode });
+      try {
+        if (costly) await this.#costlyTries.enter(costly);
+        await this.#convert(begun);
+      } finally {
+        if (costly) this.#costlyTries.leave(costly);
+      }
       if (reply.isGiven) await this.#takeConversionBack(begun);
     }, { isOrdered: true, waitMs, isConvert: true, needsMode: true });
   }

@@ -5,7 +5,9 @@
  * @module
  */
 import { deepEqual, equal, ok } from "node:assert/strict";
+import type { Mode } from "../../../../client/protocol/modes.ts";
 import { nameState } from "../../../../server/lock/answers.ts";
+import { namesOfPaths } from "../../../../server/lock/paths.ts";
 import { LockBench } from "../../../support/lock_bench.ts";
 import { play, playOn, takeHappenings } from "../../../support/lock_scenario.ts";
 
@@ -392,4 +394,25 @@ Deno.test("[P-32] [P-53] a holder beside an answer that nobody wants any more is
     b 1 EX x       -> %a1 x b1
     lose x         -> !a1
     late a 1 yes x -> +b1`);
+});
+
+Deno.test("[P-86] a path lock does not look at thousands of waits beside it, but grants those that it blocked", () => {
+  const bench = new LockBench();
+  bench.open("ana", "eve");
+  const lock = (session: string, id: number, mode: Mode, path: string) =>
+    bench.acquire(session, id, mode, { names: namesOfPaths([path]), paths: [path] });
+  lock("eve", 1, "EX", "repo/eve");
+  for (let id = 2; id <= 2_000; id++) lock("eve", id, "PR", "repo/eve");
+  const looks = bench.countLooks(() => {
+    lock("ana", 1, "EX", "repo/ana");
+    bench.release("ana", 1);
+  });
+  ok(looks < 100, `${looks} looks`);
+  lock("ana", 2, "EX", "repo/ana");
+  lock("ana", 3, "PR", "repo");
+  bench.release("eve", 1);
+  bench.effects = [];
+  bench.release("ana", 2);
+  bench.timers.run(bench.now);
+  ok(bench.effects.some((effect) => effect.type === "granted" && effect.request === 3));
 });

@@ -11,6 +11,7 @@ import { type Access, OPEN_ACCESS } from "../../../../server/session/access.ts";
 import {
   CATCH_UP_INTERVAL_MS,
   EARLY_LOOKS_MAX,
+  ROUND_LOOKS_MAX,
   UNTOLD_MAX,
   type WatchEffect,
   Watches,
@@ -25,7 +26,7 @@ const B = "b" as SessionId;
 /** Watches that keep what they told, in words. */
 class Bench {
   readonly unsent = new Map<SessionId, number>();
-  readonly accesses = new Map<SessionId, Pick<Access, "keyId" | "allows">>();
+  readonly accesses = new Map<SessionId, Pick<Access, "keyId" | "allows"> & { account?: string }>();
   readonly said: string[] = [];
   readonly listens: boolean[] = [];
   readonly timers = new Timers();
@@ -37,7 +38,7 @@ class Bench {
       limits: { watchesPerSessionMax, outputBytesMax: OUTPUT_BYTES_MAX },
       tell: (effect) => effect.type !== "yield" && this.said.push(inWords(effect)),
       unsentBytes: (session) => this.unsent.get(session) ?? 0,
-      accessOf: (session) => this.accesses.get(session) ?? OPEN_ACCESS,
+      accessOf: (session) => ({ account: "all", ...this.accesses.get(session) ?? OPEN_ACCESS }),
       tellOfWaiters: () => {},
       store: { holdingOf: () => undefined, locksOf: () => 0 },
       listen: (isWanted) => this.listens.push(isWanted),
@@ -452,4 +453,49 @@ Deno.test("[P-87] watches that have missed events are told so in turns when that
     bench.timers.run(CATCH_UP_INTERVAL_MS);
     equal(bench.take().length, count);
   }
+});
+
+/** Lets 2,000 sessions of eve watch; counts the ticks until another one is told an event after 5,000. */
+function ticksBehindEve(
+  prefixes: readonly string[],
+  rights = OPEN_ACCESS,
+): { ticks: number; said: string[] } {
+  const bench = new Bench();
+  for (let index = 0; index < 2_000; index++) {
+    const session = `eve${index}-` as SessionId;
+    bench.accesses.set(session, { ...rights, account: "eve" });
+    for (const [id, prefix] of prefixes.entries()) bench.watches.begin(session, id, prefix);
+  }
+  bench.watches.begin(B, 1, "eve/");
+  bench.accesses.set(B, { allows: () => false });
+  bench.watches.begin(A, 1, "ana");
+  bench.take();
+  for (const name of ["eve/one", ...Array(5_000).fill("eve/many"), "ana"]) {
+    bench.watches.happened(happening(name), 0);
+  }
+  let ticks = 0;
+  for (; bench.said.at(-1) !== "a1 #1 ana" && ticks < 1_000; ticks++) bench.timers.run(0);
+  bench.timers.run(CATCH_UP_INTERVAL_MS);
+  return { ticks, said: bench.said };
+}
+
+Deno.test("[P-87] Watches spends no time on events that a watch is not told", () => {
+  const unreadable = {
+    ...OPEN_ACCESS,
+    keyId: "eve",
+    allows: (_: string, name: string) => name === "eve/one",
+  };
+  for (
+    const { ticks, said } of [ticksBehindEve(["eve/one", "eve/many2"]), ticksBehindEve([""], unreadable)]
+  ) {
+    ok(ticks < 100, `${ticks} ticks`);
+    deepEqual([said.length, said.some((word) => word.endsWith("resync"))], [2_001, false]);
+  }
+});
+
+Deno.test("[P-87] Watches lets those of one account fall behind, rather than keep another one waiting", () => {
+  const { ticks, said } = ticksBehindEve(["eve/many"]);
+  ok(ticks <= ROUND_LOOKS_MAX / 5_000 + 100, `${ticks} ticks`);
+  const told = said.filter((word) => /^eve.* (#5000 eve\/many|#1 resync)$/.test(word));
+  equal(told.length, 2_000, "each has heard all, or that it has missed some");
 });

@@ -1,6 +1,6 @@
 // What an uncontended lock costs in system calls: a budget, so that nobody spends more by accident.
 import { Timers } from "../../../../../server/base/deadlines.ts";
-import { deepEqual, equal } from "node:assert/strict";
+import { deepEqual, equal, ok } from "node:assert/strict";
 import { type Mode, MODES } from "../../../../../client/protocol/modes.ts";
 import { Libc } from "../../../../../ffi/libc.ts";
 import { SYSTEM_CLOCK } from "../../../../../server/base/clock.ts";
@@ -9,6 +9,7 @@ import { DirectoryStore } from "../../../../../server/store/directory/directory_
 import type { Effect, SessionId } from "../../../../../server/store/store.ts";
 import { temporaryDirectory } from "../../../../support/daemon.ts";
 import { FaultyFiles } from "../../../../support/faulty_files.ts";
+import { StoreBench } from "../../../../support/store_bench.ts";
 
 const BUDGET: Readonly<Record<Mode, { acquire: number; release: number }>> = {
   NL: { acquire: 3, release: 0 },
@@ -84,4 +85,27 @@ Deno.test("DirectoryStore.close closes each descriptor once, however often it is
   const before = calls.calls;
   await store.close();
   equal(calls.calls, before);
+});
+
+Deno.test("[P-86] many waits for several names, of which another daemon has one, cost one try at a time", () => {
+  using bench = new StoreBench();
+  const [one, other] = [bench.daemon(), bench.daemon()];
+  other.grant(1, "EX", { name: "z" });
+  one.grant(1, "EX", { name: "a" });
+  for (let request = 2; request < 502; request++) {
+    one.store.acquire({
+      session: "s" as SessionId,
+      request,
+      names: ["a", "b", "z"],
+      mode: "PR",
+      waitMs: Infinity,
+    }, 0);
+  }
+  const before = one.calls.trace.length;
+  one.release(1);
+  bench.pass(100);
+  const calls = one.calls.trace.length - before;
+  ok(calls < 500, `${calls} calls`);
+  other.release(1);
+  bench.until(() => one.grants("z").length === 500, 100);
 });

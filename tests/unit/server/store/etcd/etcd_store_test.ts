@@ -1088,6 +1088,21 @@ Deno.test("[P-86] EtcdStore lets no other client wait behind the tries of one at
   deepEqual([answered.length, answered.slice(0, 25).filter((one) => one === other).length], [52, 2]);
 });
 
+Deno.test("[P-86] EtcdStore sends one convert of a client at a time that a crowd refuses", async () => {
+  await using stage = new FakeEtcdStage({ daemons: 1 });
+  const modes = [...Array(50).fill("NL"), ...Array(300).fill("PR")];
+  const { store, session } = askMany(stage, modes.map((mode) => ({ names: ["x"], mode, waitMs: 0 })));
+  await stage.settle();
+  const locks = stage.effects.flatMap((effect) =>
+    effect.type === "granted" && effect.mode === "NL" ? effect.request : []
+  );
+  for (const lock of locks) store.convert({ session, request: 1_000 + lock, lock, mode: "EX", waitMs: 0 });
+  const calls = await callsUntil(stage, session);
+  ok(calls <= 2, `${calls} were sent before the first answer`);
+  await stage.settle();
+  equal(stage.effects.filter((effect) => effect.type === "refused" && effect.code === "BUSY").length, 50);
+});
+
 Deno.test("[P-86] EtcdStore keeps little for a releaseAll that spares many busy locks, as each copy does", async () => {
   // In a process of its own, which can collect its garbage.
   const program = `
