@@ -195,8 +195,6 @@ interface DeadJournal {
   deadMs: number;
   /** The longest grace of a session or lock that was ever in it, in milliseconds. */
   graceMs: number;
-  /** The same without least holds: for how long a client may come back. */
-  awaitedMs: number;
   /** Its locks by their names, without slots; undefined until that is needed. See {@link indexOf}. */
   index: Map<string, IndexedName> | undefined;
   /** Until when another daemon works on it, as far as is known. */
@@ -226,6 +224,8 @@ interface HeldName {
   /** Infinity: for as long as a client may come back. */
   readonly modes: Map<Mode, number>;
   keptMs: number;
+  /** For how long after the death of their daemon its holders may come back, in milliseconds. */
+  awaitedMs: number;
 }
 
 /** The journals of a directory: that of this daemon, and those of daemons that have ended. */
@@ -543,7 +543,6 @@ export class Journals implements SessionJournals {
       run: undefined,
       setMs: 0,
       graceMs: 0,
-      awaitedMs: 0,
       index: undefined,
       busyMs: 0,
       sessions: new Map(),
@@ -584,9 +583,9 @@ export class Journals implements SessionJournals {
     let [modes, forMs] = [0, 0];
     const indexed = indexOf(journal).get(withoutSlot(name));
     const held = indexed && (indexed.held ??= heldIn(indexed)).get(name);
-    const awaitedMs = Math.max(journal.deadMs + journal.awaitedMs - now, (held?.keptMs ?? 0) - wallMs);
+    const awaitedMs = Math.max(journal.deadMs + (held?.awaitedMs ?? 0) - now, (held?.keptMs ?? 0) - wallMs);
     for (const [mode, untilMs] of held?.modes ?? []) {
-      // No client comes back after the longest grace. The mark may go then, and all of it at once: as long as
+      // No holder comes back after the longest grace. The mark may go then, and all of it at once: as long as
       // it stands, a late client goes on.
       if (untilMs === Infinity && awaitedMs < 0) return NOTHING_LEFT;
       if (untilMs <= wallMs) continue;
@@ -613,7 +612,7 @@ export class Journals implements SessionJournals {
     for (const journal of this.#all() ?? []) {
       const isRead = this.#whileTaking(journal, (write) => {
         const meant = locksOn(journal, name).filter(([place]) =>
-          place.token === token && isMeant(place.name)
+          place.token === token && place.mode !== "NL" && isMeant(place.name)
         );
         for (const [place, found] of meant) {
           const entry = moved({ ...found.saved, brokenWhy: why }, -journal.setMs);
@@ -672,7 +671,10 @@ export class Journals implements SessionJournals {
         const { saved: { wanted, sinceMs, endsMs }, session: { graceMs, countsTtl } } = found;
         const graceEndsMs = countsTtl ? endsMs : epochMs + journal.deadMs + graceMs;
         const detachedUntil = graceMs > 0 && graceEndsMs !== null ? Math.round(graceEndsMs) : undefined;
-        const untilMs = Math.max(detachedUntil ?? Infinity, sinceMs + (wanted.atLeastMs ?? 0));
+        const untilMs = Math.max(
+          graceMs > 0 ? detachedUntil ?? Infinity : 0,
+          sinceMs + (wanted.atLeastMs ?? 0),
+        );
         if (untilMs >= wallMs) yield { place, found, detachedUntil };
       }
     }
@@ -816,15 +818,13 @@ export class Journals implements SessionJournals {
           addToIndex(journal.index, { id, lock, saved: request, session: saved });
         }
         const ttlMs = saved?.countsTtl ? Math.min(request?.ttlMs ?? 0, saved.graceMs) : 0;
-        journal.awaitedMs = Math.max(journal.awaitedMs, ttlMs);
-        journal.graceMs = Math.max(journal.graceMs, request?.wanted.atLeastMs ?? 0);
+        journal.graceMs = Math.max(journal.graceMs, ttlMs, request?.wanted.atLeastMs ?? 0);
       } else if (value) {
         const saved = moved(value as SavedSession, journal.setMs);
-        if (!saved.countsTtl) journal.awaitedMs = Math.max(journal.awaitedMs, saved.graceMs);
+        if (!saved.countsTtl) journal.graceMs = Math.max(journal.graceMs, saved.graceMs);
         journal.sessions.set(id, { saved, requests: new Map() });
       } else journal.sessions.delete(id);
     }
-    journal.graceMs = Math.max(journal.graceMs, journal.awaitedMs);
   }
 }
 
@@ -919,10 +919,11 @@ function describeLeft(locks: readonly AwaitedLock[]): LeftName | undefined {
 function heldIn({ locks }: IndexedName): Map<string, HeldName> {
   const held = new Map<string, HeldName>();
   for (const [{ name, mode }, { saved, session: { graceMs, countsTtl } }] of locks) {
-    const { sinceMs, endsMs, wanted: { atLeastMs = 0 } } = saved;
+    const { sinceMs, endsMs, ttlMs, wanted: { atLeastMs = 0 } } = saved;
     // No client comes back to a session without a grace: it is there for its minimum holds alone.
     const lifeMs = graceMs === 0 ? 0 : countsTtl ? endsMs ?? Infinity : Infinity;
-    const known = held.getOrInsertComputed(name, () => ({ modes: new Map(), keptMs: 0 }));
+    const known = held.getOrInsertComputed(name, () => ({ modes: new Map(), keptMs: 0, awaitedMs: 0 }));
+    known.awaitedMs = Math.max(known.awaitedMs, countsTtl ? Math.min(ttlMs ?? graceMs, graceMs) : graceMs);
     known.modes.set(mode, Math.max(sinceMs + atLeastMs, lifeMs, known.modes.get(mode) ?? 0));
     if (atLeastMs > 0) known.keptMs = Math.max(known.keptMs, sinceMs + atLeastMs);
   }

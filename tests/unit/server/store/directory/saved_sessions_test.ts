@@ -464,6 +464,43 @@ for (const isBack of [true, false]) {
   });
 }
 
+Deno.test("[P-100] after a death a minimum hold does not begin anew for the long grace of another session", () => {
+  using bench = new StoreBench();
+  const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
+  one.grant(1, "EX", { name: "y", session: "long", graceMs: 100 * GRACE_MS });
+  one.grant(1, "EX", { ...GRACED, name: "z" });
+  const wanted = { names: ["x"], mode: "EX", waitMs: 0, atLeastMs: 6 * GRACE_MS } as const;
+  one.store.acquire({ session: "g" as SessionId, request: 2, ...wanted }, bench.nowMs);
+  one.work();
+  bench.pass(4 * GRACE_MS);
+  one.kill();
+  equal(other.refusal(1, "EX"), "BUSY");
+  bench.pass(2 * GRACE_MS - MARK_RETRY_MS);
+  equal(other.refusal(2, "EX"), "BUSY");
+  bench.pass(2 * MARK_RETRY_MS);
+  other.grant(3, "EX");
+});
+
+Deno.test("[P-41] [P-44] after a death, too, a lock in NL is not broken, and a minimum hold that is over is not listed", () => {
+  using bench = new StoreBench();
+  const one = bench.daemon({ saves: true });
+  const token = one.grant(1, "PR", GRACED);
+  equal(one.grant(2, "NL", GRACED), token);
+  one.store.openSession("kept" as SessionId, undefined, bench.nowMs);
+  const wanted = { request: 1, names: ["x"], mode: "PR", waitMs: 0, atLeastMs: 100 } as const;
+  one.store.acquire({ session: "kept" as SessionId, ...wanted }, bench.nowMs);
+  one.work();
+  one.kill();
+  const other = bench.daemon({ saves: true });
+  bench.pass(200);
+  const session = "s" as SessionId;
+  other.store.list(session, 1, { prefix: "", after: "", shows: () => true, limit: 100 });
+  const listed = other.effects.at(-1);
+  deepEqual(listed?.type === "listed" && listed.names[0]?.held.map(({ session }) => session), ["g", "g"]);
+  other.store.break({ session, request: 2, name: "x", token, reason: "test" }, bench.nowMs);
+  deepEqual(other.adopt("g")?.lost.map(({ lock }) => lock), [1]);
+});
+
 Deno.test("[P-100] after a death a lock stays for its grace or the rest of its minimum hold, not for all of that", () => {
   for (const restMs of [0, 2 * GRACE_MS]) {
     using bench = new StoreBench();
