@@ -430,11 +430,15 @@ export class Failover implements SessionEvents {
     if (rounds > 0) await pause(this.clock, delayMs(rounds - 1), search.signal);
     const failures: Failures = new Map();
     const opening: Opening = new Map();
+    // A cluster may only be slow, and each hello ends the one before: so the next one has more time.
+    let slowMs = 0;
     for (let round = rounds;; round++) {
       for (const address of places) {
         if (session.end !== undefined) return;
         // Leaves time for a second round. When all have stood still, an answer takes a while.
-        const aloneMs = Math.min(Math.max(session.remainingMs() / (places.length + 1), NEXT_MS), ROUND_MS);
+        const leftMs = session.remainingMs();
+        const shareMs = Math.min(Math.max(leftMs / (places.length + 1), NEXT_MS), ROUND_MS);
+        const aloneMs = Math.max(shareMs, Math.min(slowMs, leftMs * 2 / 3));
         try {
           return await this.#attempt(
             { address, aloneMs, search, failures, opening },
@@ -459,6 +463,7 @@ export class Failover implements SessionEvents {
           // An earlier attempt has succeeded, or the client is closed.
           if (search.signal.aborted) return;
           if (!(error instanceof ConnectionError)) throw error;
+          if (isCluster && session.isArriving) slowMs = 2 * aloneMs;
         }
       }
       const error = together(failures);

@@ -160,6 +160,11 @@ export class Session implements ConnectionListener, LockSession {
     return this.#connection !== undefined;
   }
 
+  /** Whether a hello was sent, and has no answer yet. */
+  get isArriving(): boolean {
+    return this.#arriving !== undefined;
+  }
+
   get isDraining(): boolean {
     return this.#isDraining;
   }

@@ -294,7 +294,10 @@ class Client:
 
     def ask(self, op: str, **fields: Any) -> Message:
         """Sends any request of the protocol: `client.ask("break", name="a", token=7, reason="is gone")`."""
-        return self._session().ask(op, fields, away=max(self._connect_timeout, 0.1))
+        # A daemon that drains gives no new session, but answers one that has locks.
+        holding = next((one for one in list(self._sessions) if one.end is None and one._locks), None)
+        session = holding if holding is not None and self._current() is None else self._session()
+        return session.ask(op, fields, away=max(self._connect_timeout, 0.1))
 
     def _acquire(self, names: Names, taken: List[Lock], **options: Any) -> Lock:
         """Adds each grant to `taken` when it comes, so that an interrupt at any moment leaves none behind."""
@@ -1081,15 +1084,18 @@ class _Session:
         """
         client = self._client
         places = [self._address, *(one for one in client._servers if one != self._address)]
+        is_cluster = self.hello.get("guarantee") == "quorum"
+        if is_cluster and _now() >= self._heard + SILENT_BEATS_MAX * self._beat:
+            places.append(places.pop(0))  # It was left for its silence.
         attempts: List[_Attempt] = []
-        count, next_at, began = 0, 0.0, _now()
+        count, next_at, began, slow = 0, 0.0, _now(), 0.0
         try:
             while True:
                 self._look_at_clocks()
                 until = client._connect_until if cause is None else self.alive_until
                 is_asked = any(one.op != "ping" for one in self._requests.values())
                 # A cluster may still have what a daemon has refused: only a resume finds that out [P-15].
-                is_unsure = self.hello.get("guarantee") == "quorum" and not self.is_draining
+                is_unsure = is_cluster and not self.is_draining
                 is_idle = not (self._locks or self._lost or is_asked or is_unsure)
                 if client._is_closed or _now() >= until or (cause is not None and is_idle):
                     self.finish(_gone(str(cause or "no server was reached")))
@@ -1101,6 +1107,9 @@ class _Session:
                     try:
                         return self._greet(attempt, fields)
                     except Exception as error:  # also any of the function for the access key
+                        # A cluster may only be slow, and each hello ends the one before: so the next one has more time.
+                        if is_cluster and isinstance(error, TimeoutError) and error is not attempt.error:
+                            slow = 2 * attempt.timeout
                         attempt.give_up()
                         # Until its first request is recorded, others may not know a session. It would get that lock.
                         is_recorded = bool(self._locks) or not is_asked or _now() >= began + RECORD_SECONDS
@@ -1113,7 +1122,8 @@ class _Session:
                     # A server that does not answer must leave time for the others. A slow attempt goes on beside
                     # the next one.
                     share = (until - _now()) / (len(places) + 1)
-                    attempt = _Attempt(self, places[count % len(places)], min(share, client._connect_timeout))
+                    timeout = max(min(share, client._connect_timeout), min(slow, (until - _now()) * 2 / 3))
+                    attempt = _Attempt(self, places[count % len(places)], timeout)
                     count += 1
                     next_at = _now() + _backoff(count // len(places))
                     with contextlib.suppress(RuntimeError):  # The process has too many threads.

@@ -1350,6 +1350,25 @@ class SeveralDaemonsTest(unittest.TestCase):
             self.assertEqual(client.who("a")["held"][0]["token"], lock.token)
             lock.check()
 
+    def test_session_goes_on_in_a_cluster_that_takes_longer_for_that_than_the_first_attempt_waits(self) -> None:
+        hello = {"guarantee": "quorum", "grace": 12_000, "secret": "x"}
+        resumed = {**hello, "locks": [{"lock": 2, "mode": "EX", "token": 1}]}
+        with FakeServer(hello) as one, FakeServer(resumed) as two, FakeServer(resumed) as three:
+            for slow in (two, three):
+                slow.before["hello"] = lambda: time.sleep(3.5)
+            with distrilock.connect([one.url, two.url, three.url], connect_timeout=20) as client:
+                with client.lock("a") as lock:
+                    one.hang_up()
+                    client.who("a")
+                    lock.check()
+
+    def test_only_daemon_is_asked_while_it_drains(self) -> None:
+        with FakeServer({}) as server, distrilock.connect(server.url, connect_timeout=1) as client, client.lock("a"):
+            server.connection.sendall(b'{"push":"draining","closesIn":30000}\n')
+            # The first answer comes after the push.
+            for _ in range(2):
+                client.who("a")
+
     def test_daemon_that_drains_keeps_the_lock_and_new_requests_go_to_the_next_one(self) -> None:
         with distrilock.connect([SERVERS[3], SERVERS[0]]) as client, distrilock.connect(SERVERS[0]) as other:
             with client.lock("a") as lock:

@@ -776,6 +776,24 @@ Deno.test("Client resumes its session though each access key takes longer than a
   equal(opened.clock.alarms, 0);
 });
 
+Deno.test("Client resumes its session in a cluster that takes longer for that than its first attempt waits", async () => {
+  const more = { guarantee: "quorum", grace: 10_000 } as const;
+  const opened = await openClient({ grace: 10_000 }, [...TWO, "distrilock://three"], more);
+  const { client, network, clock } = opened;
+  const lock = await grantedLock(opened, "a");
+  network.faults.set("one", REFUSED);
+  opened.server.cut();
+  for (let last = opened.server, ms = 0; ms < 3_100; ms += 100) {
+    await clock.advance(100);
+    if (network.server !== last) [last, ms] = [network.server, 0];
+  }
+  ok(lock.held);
+  network.server.welcome({ resumed: true, ...more, locks: [heldBy(lock)], waiting: [], lost: [] });
+  await settle();
+  ok(lock.held);
+  await client.close();
+});
+
 Deno.test("Client goes on with its session at another server when that lives in a cluster", async () => {
   const opened = await openClient({ grace: GRACE_MS }, TWO, { guarantee: "quorum" });
   const { client, network, clock, server } = opened;
