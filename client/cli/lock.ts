@@ -289,8 +289,12 @@ export async function acquireLock(
   const patienceMs = waitMs === 0 ? reachMs : Math.min(waitMs, reachMs);
   // While another host does the work of `once`, waiting is normal: cron should send no mail about it.
   const isQuiet = plan.isQuiet || (everyMs !== undefined && !isatty(2));
-  const patience = isQuiet ? undefined : setTimeout(() => void tellHolder(client, plan.names), PATIENCE_MS);
   let passing: LockError | undefined;
+  const tellWhy = () =>
+    passing?.code === "STORE_UNAVAILABLE"
+      ? tell(`${passing.message}: still trying`)
+      : void tellHolder(client, plan.names);
+  const patience = isQuiet ? undefined : setTimeout(tellWhy, PATIENCE_MS);
   try {
     for (const askedMs = RUNTIME_CLOCK.now();;) {
       const nowMs = RUNTIME_CLOCK.now();

@@ -64,12 +64,14 @@ async function tellIfFree(
   { name, heldCount, waitingCount, outside, paths }: NameReport,
 ): Promise<void> {
   if (heldCount + waitingCount > 0 || outside !== null || paths) return;
-  const value = await readValue(client, name).catch((error) => {
-    // It takes the right to lock the name.
-    if (!(error instanceof LockError)) throw error;
-    return undefined;
-  });
-  const done = /^(due|done) \S+Z/.test(value?.text ?? "") ? `; its work was ${value?.text}` : "";
+  const done = await readValue(client, name).then(
+    (value) => /^(due|done) \S+Z/.test(value?.text ?? "") ? `; its work was ${value?.text}` : "",
+    (error) => {
+      // It takes the right to lock the name, and a daemon in service.
+      if (!(error instanceof LockError)) throw error;
+      return `; whether once has done its work cannot be read (${error.code})`;
+    },
+  );
   tell(`nobody holds or waits for ${name}${done}`);
 }
 
@@ -134,7 +136,7 @@ export async function watch(words: Words): Promise<void> {
   if (form === "json") throw new UsageError("Cannot use --output json: a watch has no end, want jsonl");
   // Without a listener, Node opens a debugger for all users of the host.
   process.on("SIGUSR1", () => {});
-  await withClientOf(readServers(words), { reconnect: true }, async (client) => {
+  await withClientOf(readServers(words), { reconnect: true, visit: true }, async (client) => {
     const events = client.watch(prefix);
     await events.ready;
     if (form !== "jsonl") await printData(eventRow(["TIME", "EVENT", "NAME", "MODE", "CLIENT"]));

@@ -366,8 +366,10 @@ export function describeBlockers(blockedBy: readonly Party[], session: string): 
   const why = first.reason === undefined ? "" : ` (${first.reason})`;
   const isHeld = (party: Party) => party.token !== undefined;
   const alike = blockedBy.filter((party) => isHeld(party) === isHeld(first)).length;
-  const others = alike > 1 ? ` and ${alike - 1} more` : "";
-  const waiting = alike < blockedBy.length ? `, and ${blockedBy.length - alike} wait for it` : "";
+  // The list may be cut, and the last of its counts with it.
+  const last = blockedBy.length < BLOCKED_BY_MAX ? "" : "at least ";
+  const others = alike > 1 ? ` and ${alike < blockedBy.length ? "" : last}${alike - 1} more` : "";
+  const waiting = alike < blockedBy.length ? `, and ${last}${blockedBy.length - alike} wait for it` : "";
   const what = isHeld(first) ? "held" : "waited for";
   const where = first.path === undefined ? "" : `${first.path} is `;
   return `${where}${what} in ${first.mode} by ${who}${why}${others}${waiting}`;

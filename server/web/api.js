@@ -220,6 +220,8 @@ const DATE_STEP_MS = 1_000;
 export class ServerClock {
   #leastMs = -Infinity;
   #mostMs = Infinity;
+  /** How often one of the clocks was set: the times that the daemon told before may be wrong since. */
+  steps = 0;
 
   /** How much the daemon's clock is ahead of the browser's, in milliseconds; 0 before the first answer. */
   get aheadMs() {
@@ -238,6 +240,7 @@ export class ServerClock {
     const mostMs = dateMs + DATE_STEP_MS - sentMs;
     const fits = leastMs <= this.#mostMs && mostMs >= this.#leastMs;
     // One of the clocks was set: earlier limits are invalid.
+    if (!fits) this.steps++;
     this.#leastMs = fits ? Math.max(this.#leastMs, leastMs) : leastMs;
     this.#mostMs = fits ? Math.min(this.#mostMs, mostMs) : mostMs;
   }

@@ -46,6 +46,8 @@ export class Follower {
   phase = "connecting";
   /** Why it is not live, for people. */
   why = "";
+  /** The steps of the clocks at the last {@link look}. */
+  #clockSteps = 0;
   /** When the daemon last answered, in milliseconds since 1970 by the browser's clock. */
   heardMs = Date.now();
   /** Whether there are more names than the page loads. */
@@ -113,6 +115,8 @@ export class Follower {
         name = count < DOUBTFUL_MAX ? board.takeDoubtful() : undefined;
       }
       this.#heard();
+      if (this.#clockSteps !== api.clock.steps) this.#reload();
+      this.#clockSteps = api.clock.steps;
     } catch (error) {
       this.#failed(error);
     }

@@ -516,3 +516,12 @@ Deno.test("a client command loads nothing of the daemon", async () => {
   ok(loaded.size > 10, "the graph was read");
   deepEqual([...loaded].filter((specifier) => !/\/client\/|^node:/.test(specifier)), [main]);
 });
+
+Deno.test("lock says why the file of a free name cannot be made, and does not claim to wait for a holder", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path);
+  Deno.symlinkSync("nowhere/x", `${directory.path}/job.lck`);
+  await using command = startCommand(daemon.url, ["lock", "job", "--", "true"]);
+  await eventually("a word", () => command.errors.endsWith("\n"));
+  match(command.errors, /^distrilock: Cannot open .*job\.lck: .*: still trying\n$/);
+});

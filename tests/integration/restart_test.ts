@@ -686,11 +686,17 @@ for (const store of ["a directory", "etcd"]) {
     equal(await run("drain"), 0);
     const asks = [["verify", "job", `--token=${token}`], ["ls"], ["who", "job"], ["status"], ["drain"]];
     deepEqual(await Promise.all(asks.map((words) => run(...words))), [0, 0, 0, 0, 0]);
+    await using who = startCommand(daemon.url, ["who", "free"]);
+    await who.status;
+    ok(who.errors.endsWith("whether once has done its work cannot be read (DRAINING)\n"), who.errors);
+    await using watch = startCommand(daemon.url, ["watch"]);
+    await eventually("it watches", () => watch.errors.includes("watching"));
     await using visitor = await connectRaw(daemon, "tcp", { hello: false });
     equal((await visitor.ask({ id: 1, op: "hello", version: 1, visit: true })).ok, true);
     equal((await visitor.ask({ id: 2, op: "acquire", name: "other" })).error.code, "DRAINING");
     equal(await run("break", "job", `--token=${token}`, "--reason=test"), 0);
     await within("the end of the daemon", daemon.daemon.stopped);
+    await eventually("the watch has heard of it", () => watch.output.includes("broken"));
   });
 }
 

@@ -898,3 +898,16 @@ Deno.test("LockTable.watch tells who it was, with what others may know of it", (
   bench.release("a", 1);
   equal(bench.happenings.length, 1);
 });
+
+Deno.test("LockTable does not tell the number of blockers that it shows for that of all", () => {
+  for (
+    const [mode, says] of [["PR", /and at least 7 more$/], ["EX", /, and at least 7 wait for it$/]] as const
+  ) {
+    const bench = new LockBench();
+    bench.open("a");
+    for (let id = 1; id <= 20; id++) bench.acquire("a", id, mode);
+    bench.acquire("a", 21, "EX", { waitMs: 0 });
+    const refused = bench.effects.at(-1);
+    ok(refused?.type === "refused" && says.test(refused.message), JSON.stringify(refused));
+  }
+});

@@ -110,6 +110,21 @@ Deno.test("Follower: a list goes on where its page ended, and what is in no page
   deepEqual(board.names, ["c", "d"]);
 });
 
+Deno.test("Follower: the lists are loaded anew when the daemon's clock was set", async () => {
+  using stage = follow();
+  const { api, follower } = stage;
+  api.clock.note({ dateMs: 0, sentMs: 0, receivedMs: 1 });
+  (await nextList(api)).resolve(NOBODY);
+  await eventually("it is live", () => follower.phase === "live");
+  for (const [dateMs, loads] of [[0, 0], [7_200_000, 1]] as const) {
+    const looking = follower.look();
+    api.clock.note({ dateMs, sentMs: 2, receivedMs: 3 });
+    (await nextList(api)).resolve(NOBODY);
+    await looking;
+    equal(api.lists.length, loads);
+  }
+});
+
 Deno.test("Follower: who is refused is not asked again until it begins anew", async () => {
   const api = new ScriptedApi("http://localhost/");
   api.refusal = new ApiError("Cannot tell who asks: want an access key", {
