@@ -178,7 +178,7 @@ export class WaitQueue {
       const free = (CONFLICTS[mode] & (held() | ahead)) === 0 && (passed() & MODE_BIT[mode]) === 0;
       if (free && ready(place)) yield place;
       ahead |= MODE_BIT[mode];
-      if (allConflict(this.modes, held() | ahead)) return;
+      if (allConflict(this.modes & ~passed(), held() | ahead)) return;
     }
   }
 

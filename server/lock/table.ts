@@ -913,8 +913,11 @@ export class LockTable {
       if (outcome instanceof Place) {
         for (const place of request.places) place.resource.enqueue(place);
         tried.add(request);
-        if (request.places.length === 1) modes |= MODE_BIT[head.mode];
-        return this.#claims.awaitOutside(outcome.resource.name, outcome.mode, now);
+        this.#claims.awaitOutside(outcome.resource.name, outcome.mode, now);
+        const needsAll = request.enough === places.length;
+        const isRefusedHere = outcome.resource === resource && needsAll && isKeptOut(outcome);
+        if (request.places.length === 1 || isRefusedHere) modes |= MODE_BIT[head.mode];
+        return;
       }
       request.session.waitedEnough(request);
       if (outcome === "granted") this.#grant(request, now);
