@@ -408,7 +408,7 @@ Deno.test("[P-26] a BUSY names at most 8 blockers, holders first, in words too",
   const timeout = bench.effects.at(-1);
   ok(timeout?.type === "refused" && timeout.code === "TIMEOUT");
   deepEqual(timeout.blockedBy?.map((party) => party.client?.name), [..."abcdefgh"]);
-  equal(timeout.message, "Cannot lock x in EX: held in CR by a and 4 more, and 3 wait for it");
+  equal(timeout.message, "Cannot lock x in EX: held in CR by a and 4 more, and at least 3 wait for it");
   deepEqual(
     timeout.blockedBy?.map((party) => party.token !== undefined),
     [..."11111000"].map((bit) => bit === "1"),
