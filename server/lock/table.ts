@@ -483,7 +483,7 @@ export class LockTable {
       const isGiven = place.request.state === "admitting" && !place.asked;
       if (isGiven) this.#setBack(place, "outside", now);
     }
-    this.#resettle(resource, now);
+    this.retry(name, now);
   }
 
   /** Handles the answer to an admission that came `"later"`. */
