@@ -524,9 +524,11 @@ Deno.test("a connection that was reset before it is accepted holds up no other, 
     await promise;
   }
   const failures: unknown[] = [];
+  using late = await Deno.connect({ port: port.addr.port });
   const served = port.serve((socket) => {
+    // One of the others may be accepted before its reset has arrived.
+    if (socket.remoteAddr.port === late.localAddr.port) port.close();
     socket.close();
-    port.close();
     return Promise.resolve();
   }, {
     acceptFailed: (_port, error) => void failures.push(error),
@@ -534,7 +536,6 @@ Deno.test("a connection that was reset before it is accepted holds up no other, 
     timeForTls: () => undefined,
     scheduler: { nextLook: () => Promise.resolve(), run: () => undefined },
   });
-  using _late = await Deno.connect({ port: port.addr.port });
   await within("the accept", served);
   deepEqual(failures, []);
 });

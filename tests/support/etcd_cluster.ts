@@ -168,6 +168,12 @@ export class EtcdMember {
   /** SIGSTOP or SIGCONT. */
   signal(signal: "SIGSTOP" | "SIGCONT"): void {
     this.#child?.kill(signal);
+    if (!this.#child || signal !== "SIGSTOP") return;
+    // Its other threads go on answering until the first one has run, and taken the signal.
+    const path = `/proc/${this.#child.pid}/stat`;
+    while (!/\) [TZ] /.test(Deno.readTextFileSync(path))) {
+      Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 1);
+    }
   }
 
   /** Whether it says that it leads, by etcd's JSON gateway. */
