@@ -8,6 +8,7 @@ import { equal, ok } from "node:assert/strict";
 import { type Client, connect, type Lock, LockError } from "../../../client/mod.ts";
 import type { Hold } from "../../support/history.ts";
 import { GuardedResource, type TwoHosts } from "./holds.ts";
+import { pause } from "./stage.ts";
 
 /** What the session of the host that is cut off has of the name; `asks`, `leaves`: during the cut. */
 export type Here = "holds" | "shares" | "waits" | "asks" | "leaves" | "idle";
@@ -15,7 +16,7 @@ export type Here = "holds" | "shares" | "waits" | "asks" | "leaves" | "idle";
 export type There = "nothing" | "keeps" | "releases" | "passes on" | "takes" | "takes and releases";
 
 /** All that can meet in a cut. */
-export const ROWS: readonly (readonly [Here, There])[] = [
+const ROWS: readonly (readonly [Here, There])[] = [
   ["holds", "nothing"],
   ["holds", "takes"],
   ["holds", "takes and releases"],
@@ -50,8 +51,16 @@ async function outcome(asked: Promise<Lock>): Promise<Lock | string> {
   }
 }
 
+/** Sets the stage for a cut: every row has what it has before. */
+export async function rowsOf(hosts: TwoHosts): Promise<readonly Row[]> {
+  const rows = ROWS.map((row) => new Row(hosts, row));
+  for (const row of rows) await row.before();
+  await pause(300);
+  return rows;
+}
+
 /** One name. */
-export class Row {
+class Row {
   readonly name: string;
   readonly here: Here;
   readonly #there: There;

@@ -1,28 +1,20 @@
 /**
- * What becomes of locks while a host is cut off from the file server, for longer and for shorter than the
- * lease time.
+ * What becomes of locks while a host is cut off from the file server for longer than the lease time.
  *
  * @module
  */
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { beliefOf } from "../../../server/store/directory/nfs/belief.ts";
-import { Row, ROWS } from "./cut_row.ts";
-import { codeOf, type TwoHosts, twoHosts } from "./holds.ts";
+import { rowsOf } from "./cut_row.ts";
+import { codeOf, twoHosts } from "./holds.ts";
 import { cutOff, LEASE_MS, pause, soon } from "./stage.ts";
 
 const { believedMs } = beliefOf(LEASE_MS);
 
-async function beforeAll(hosts: TwoHosts): Promise<readonly Row[]> {
-  const rows = ROWS.map((row) => new Row(hosts, row));
-  for (const row of rows) await row.before();
-  await pause(300);
-  return rows;
-}
-
 Deno.test("[I-1] [I-3] [P-50] a host that is cut off for longer than the lease time stops believing before another host holds, whatever it and the other host had and do, and takes nothing again", async () => {
   await using hosts = await twoHosts();
   const { a, b, beliefs } = hosts;
-  const rows = await beforeAll(hosts);
+  const rows = await rowsOf(hosts);
   await using cut = await cutOff("a");
   const cutMs = performance.now();
   for (const row of rows) row.meanwhile();
@@ -42,26 +34,6 @@ Deno.test("[I-1] [I-3] [P-50] a host that is cut off for longer than the lease t
   await soon("a is served again", async () => (await codeOf(a.tryAcquire("new"))) === "granted");
   console.log(`healed: served again after ${(performance.now() - healMs).toFixed(0)} ms`);
   await Promise.all(rows.map((row) => row.afterLonger()));
-  await a.close();
-  await b.close();
-  deepEqual(beliefs.faults(), []);
-});
-
-Deno.test("[I-1] [I-6] [I-14] a cut that is shorter than the lease time costs no lock and no wait, whatever both hosts had and do", async () => {
-  await using hosts = await twoHosts();
-  const { a, b, beliefs } = hosts;
-  for (const cutMs of [1_000, 4_000]) {
-    const rows = await beforeAll(hosts);
-    const cut = await cutOff("a");
-    for (const row of rows) row.meanwhile();
-    const hangs = codeOf(a.acquire(`new-${cutMs}`));
-    await pause(cutMs);
-    await cut.heal();
-    const healMs = performance.now();
-    equal(await hangs, "granted", "what waited is granted when the server is back");
-    console.log(`cut of ${cutMs} ms: answered ${(performance.now() - healMs).toFixed(0)} ms after the heal`);
-    await Promise.all(rows.map((row) => row.afterShorter()));
-  }
   await a.close();
   await b.close();
   deepEqual(beliefs.faults(), []);

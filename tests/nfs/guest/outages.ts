@@ -1,11 +1,35 @@
 /**
- * What becomes of locks when the file server is restarted, with both hosts there, and with one cut off.
+ * What becomes of locks when the file server is away for a short time: a host is cut off, or the server is
+ * restarted, or both.
  *
  * @module
  */
 import { deepEqual, equal, ok } from "node:assert/strict";
-import { twoHosts } from "./holds.ts";
+import { beliefOf } from "../../../server/store/directory/nfs/belief.ts";
+import { rowsOf } from "./cut_row.ts";
+import { codeOf, twoHosts } from "./holds.ts";
 import { cutOff, LEASE_MS, pause, run, soon } from "./stage.ts";
+
+Deno.test("[I-1] [I-6] [I-14] a cut that is shorter than the daemon vouches for costs no lock and no wait, whatever both hosts had and do", async () => {
+  await using hosts = await twoHosts();
+  const { a, b, beliefs } = hosts;
+  // In the longer one, a beat of every claim hangs.
+  for (const cutMs of [1_000, 1.4 * beliefOf(LEASE_MS).beatMs]) {
+    const rows = await rowsOf(hosts);
+    await using cut = await cutOff("a");
+    for (const row of rows) row.meanwhile();
+    const hangs = codeOf(a.acquire(`new-${cutMs}`));
+    await pause(cutMs);
+    await cut.heal();
+    const healMs = performance.now();
+    equal(await hangs, "granted", "what waited is granted when the server is back");
+    console.log(`cut of ${cutMs} ms: answered ${(performance.now() - healMs).toFixed(0)} ms after the heal`);
+    await Promise.all(rows.map((row) => row.afterShorter()));
+  }
+  await a.close();
+  await b.close();
+  deepEqual(beliefs.faults(), []);
+});
 
 Deno.test("[I-1] [I-6] a short restart of the server costs no lock, and lets nobody else have one", async () => {
   await using hosts = await twoHosts();
