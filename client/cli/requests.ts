@@ -6,6 +6,7 @@
  */
 import type { Client } from "../client.ts";
 import { ConnectionError, LockError } from "../errors.ts";
+import type { ErrorCode } from "../protocol/codes.ts";
 import { VALUE_BYTES_MAX } from "../protocol/limits.ts";
 import type { NameReport, Party, SessionState, ValueBlock } from "../protocol/messages.ts";
 import { clientText, textFault } from "../protocol/text.ts";
@@ -25,7 +26,7 @@ import {
   type TableLook,
   tell,
 } from "./output.ts";
-import { ASK_MS, readServers, type Servers, withClient, withClientOf } from "./session.ts";
+import { ASKING, readServers, type Servers, withClient, withClientOf } from "./session.ts";
 
 /** Lists the names that are held or waited for. */
 export async function ls(words: Words): Promise<void> {
@@ -246,9 +247,9 @@ interface KnownLock {
 
 /** Asks one of several daemons. One that cannot be asked is reported, and shows no lock. */
 async function isHeldAt(servers: Servers, address: URL, lock: KnownLock): Promise<boolean | undefined> {
-  const server = { ...servers, addresses: [address], connectTimeoutMs: ASK_MS };
+  const server = { ...servers, addresses: [address], connectTimeoutMs: undefined };
   try {
-    return await withClientOf(server, { reconnect: false, visit: true }, (client) => isHeld(client, lock));
+    return await withClientOf(server, ASKING, (client) => isHeld(client, lock));
   } catch (error) {
     if (!(error instanceof LockError)) throw error;
     tell(error.message);
@@ -299,12 +300,44 @@ function readKnownLocks(
 /** Breaks the locks of another client. */
 export async function breakLock(words: Words): Promise<void> {
   const { name, token, reason } = readBreak(words);
-  const broken = await withClient(words, (client) => client.break(name, { token, reason }));
+  const broken = await atAnyDaemon(
+    words,
+    ["NOT_HELD", "STALE_TOKEN"],
+    (client) => client.break(name, { token, reason }),
+  );
   for (const { mode, client, session, since } of broken) {
     const at = new Date(since).toISOString();
     tell(`broke ${name} in ${mode}, held by ${clientText(client, session)} since ${at}`);
   }
   await printResult(words, broken);
+}
+
+/**
+ * Runs `work` at one daemon after the other, as long as they refuse it with a code of `missing`: each has
+ * its own sessions, and on a directory its own locks. Those that cannot be asked are reported.
+ */
+async function atAnyDaemon<T>(
+  words: Words,
+  missing: readonly ErrorCode[],
+  work: (client: Client) => Promise<T>,
+): Promise<T> {
+  const servers = readServers(words);
+  const refusals: LockError[] = [];
+  for (const address of servers.addresses) {
+    try {
+      return await withClientOf({ ...servers, addresses: [address] }, ASKING, work);
+    } catch (error) {
+      if (
+        !(error instanceof ConnectionError || (error instanceof LockError && missing.includes(error.code)))
+      ) {
+        throw error;
+      }
+      refusals.push(error);
+    }
+  }
+  const last = refusals.find((error) => !(error instanceof ConnectionError)) ?? refusals.at(-1);
+  for (const error of refusals) if (error instanceof ConnectionError && error !== last) tell(error.message);
+  throw last;
 }
 
 /**
@@ -342,7 +375,7 @@ export async function kick(words: Words): Promise<number> {
   const [session = ""] = words.operands;
   const reason = readWhy(words);
   try {
-    await withClient(words, ({ administrator }) => administrator.kick(session, reason));
+    await atAnyDaemon(words, ["SESSION_GONE"], ({ administrator }) => administrator.kick(session, reason));
   } catch (error) {
     // Only a missing session gets this exit code, not a daemon that cannot be reached.
     if (!(error instanceof LockError) || error instanceof ConnectionError || error.code !== "SESSION_GONE") {

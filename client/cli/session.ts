@@ -15,11 +15,8 @@ import { textFault } from "../protocol/text.ts";
 import { UsageError, type Words } from "./command.ts";
 import { process, tell } from "./output.ts";
 
-/**
- * Default time limit for reaching a daemon with a single request, in milliseconds: a person waits for the
- * answer.
- */
-export const ASK_MS = 2_000;
+/** How a command with a single request connects by default: a person waits for the answer. */
+export const ASKING = { reconnect: false, connectTimeoutMs: 2_000, visit: true } as const;
 /** Silence after which a command that tries for longer says so at a terminal, in milliseconds. */
 const SILENCE_MS = 1_000;
 /**
@@ -36,8 +33,7 @@ export async function withClient<T>(
   body: (client: Client) => Promise<T>,
   { locks = false } = {},
 ): Promise<T> {
-  const options = { reconnect: false, connectTimeoutMs: ASK_MS, visit: !locks };
-  return await withClientOf(readServers(words), options, body);
+  return await withClientOf(readServers(words), { ...ASKING, visit: !locks }, body);
 }
 
 /**

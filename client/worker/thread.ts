@@ -35,6 +35,8 @@ function startOwn(): Worker {
     // Bundlers recognise this expression, and include the program.
     return new Worker(new URL("./worker.ts", import.meta.url), { execArgv });
   } catch (cause) {
+    // Node's own words name the permission that is missing.
+    if (Object(cause).code === "ERR_ACCESS_DENIED") throw cause;
     // A bundle that is not a module does not know its own address.
     throw new TypeError("Cannot find the program of the worker: say in the option worker where it is", {
       cause,

@@ -2,7 +2,7 @@
 import { deepEqual, equal, match } from "node:assert/strict";
 import { connect } from "../../client/mod.ts";
 import { runCommand, startCommand } from "../support/command.ts";
-import { startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
+import { startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 
 Deno.test("value prints what the last holder left, and leaves a text when nobody is in the way", async () => {
@@ -88,6 +88,23 @@ Deno.test("break, kick and drain tell what they did in every form", async () => 
   const drained = await run("drain", "-o", "json");
   equal(typeof JSON.parse(drained.output).closesIn, "number");
   equal((await daemon.status).code, 0);
+});
+
+Deno.test("break and kick find their lock and their session at any of the daemons that are named", async () => {
+  using directory = temporaryDirectory();
+  await using first = await startDaemon(directory.path);
+  await using home = await startDaemon(directory.path);
+  await using client = await connect(home.url, { reconnect: false });
+  const lock = await client.acquire("job");
+  const run = (...words: string[]) =>
+    runCommand(`${first.url},${home.url},distrilock://127.0.0.1:1`, [...words, "--reason=why"]);
+  const missed = await run("break", "job", `--token=${lock.token + 1}`);
+  equal(missed.code, 76);
+  match(missed.errors, /Cannot connect to distrilock:\/\/127.0.0.1:1\b.*\n.*Cannot break job/);
+  equal((await run("break", "job", `--token=${lock.token}`)).code, 0);
+  await eventually("the break", () => !lock.held);
+  equal((await run("kick", client.session)).code, 0);
+  await eventually("the kick", async () => (await client.closed) !== null);
 });
 
 Deno.test("help is there for everything, and mistakes are explained", async () => {
