@@ -280,7 +280,7 @@ export function overtaken(attempt: number, last: number): Fault | undefined {
 /** The locks on a name whose daemons have ended, and whose clients may come back to them. */
 export type LeftName = Pick<NameState, "held" | "heldCount"> & { readonly slots?: number | undefined };
 
-/** The same for all names. Among the keys may be names that it does not have any more. */
+/** The same for all names. Among the keys may be names that it does not have any more; `get` is exact. */
 export interface LeftNames {
   keys(): Iterable<string>;
   has(name: string): boolean;
@@ -315,13 +315,13 @@ export function listNames(
   found = firstOf(found);
   const names: NameState[] = [];
   let parties = 0;
-  for (const name of found) {
-    if (names.length === limit || parties >= LIST_PAGE_PARTIES_MAX) break;
+  for (const [index, name] of found.entries()) {
+    if (index === limit || parties >= LIST_PAGE_PARTIES_MAX) return { names, next: found[index - 1] ?? null };
     const state = withLeft(nameState(resources, name, LIST_PARTIES_MAX, epochMs), left.get(name));
     parties += state.held.length + state.waiting.length;
-    names.push(state);
+    if (state.heldCount + state.waitingCount > 0) names.push(state);
   }
-  return { names, next: found.length > names.length ? names.at(-1)?.name ?? null : null };
+  return { names, next: null };
 }
 
 function withLeft(state: NameState, left: LeftName | undefined): NameState {

@@ -29,7 +29,7 @@ import type { Admission, Candidate, Claims } from "../../lock/claims.ts";
 import type { SetValue } from "../../lock/commands.ts";
 import { compatible, covers } from "../../lock/mode.ts";
 import { isBelow } from "../../lock/paths.ts";
-import { GraceMarks, type Runs } from "./grace_marks.ts";
+import { GraceMarks, hasMarks, type Runs } from "./grace_marks.ts";
 import { Journals, type TakenSession } from "./journal.ts";
 import { Ledger, LedgerBusyError, LedgerError } from "./ledger.ts";
 import {
@@ -498,6 +498,12 @@ export class LocalClaims implements Claims {
     this.#notes.wipe(file);
   }
 
+  /** Whether the file of a name has a grace mark of a run, or cannot be read. */
+  mayHaveMark(name: string, run: number): boolean {
+    const isIn = (fd: number) => this.#calls.read(fd, this.#head.fill(0), 0) < 0 || hasMarks(this.#head, run);
+    return Boolean(this.#files.look(name, isIn));
+  }
+
   /** Returns what other processes hold now, or held when they died, until the end of their graces. */
   outside(name: string): Outside {
     const seen = this.#files.look(name, (fd) => this.#outsideIn(fd, name));
@@ -520,7 +526,7 @@ export class LocalClaims implements Claims {
     // The kernel is right: a note that contradicts it is of a holder that has released the lock.
     const isFitting = party &&
       (isBelow(name) || party.mode === mode || (party.mode !== "EX" && mode !== "EX"));
-    const holder = isFitting ? party : this.#marks.runs.holderOf?.(name);
+    const holder = isFitting ? party : marked ? this.#marks.runs.holderOf?.(name, marked.run) : undefined;
     const keptUntil = kept?.untilWallMs;
     return { mode, holder: holder && keptUntil !== undefined ? { ...holder, keptUntil } : holder };
   }

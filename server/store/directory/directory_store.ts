@@ -129,11 +129,12 @@ export class DirectoryStore extends LockTable implements Store {
     const wallMs = () => epochMsOf(clock) + clock.now();
     const common = { now: saving.bootMs ?? (() => clock.now()), wallMs };
     const journals = new Journals(calls, directory, common, { run, slot: arbiter.slot, boot: saving.boot });
+    journals.mayHaveMark = (name, run) => arbiter.mayHaveMark(name, run);
     arbiter.runs = {
       run,
       commit: () => store.commit(),
       leftOn: (slot, run, name) => journals.leftOn({ slot, run }, name),
-      holderOf: (name) => journals.holderOf(name),
+      holderOf: (name, run) => journals.holderOf(name, run),
       break: (breaking, isMeant) => journals.break(breaking, isMeant),
     };
     store.#save({ ...saving, journals });

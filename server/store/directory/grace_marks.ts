@@ -89,8 +89,8 @@ export interface Runs {
    * undefined if only the mark says it. Absent where that is not known.
    */
   leftOn?(slot: number, run: number, name: string): Left | undefined;
-  /** Returns a client that has a lock on `name` of a daemon that has ended. */
-  holderOf?(name: string): Party | undefined;
+  /** Returns a client that has a lock on `name` of a run that has ended. */
+  holderOf?(name: string, run: number): Party | undefined;
   /** Ends the locks with that token, on the slots that are meant, of such daemons; returns who had them. */
   break?(breaking: Breaking, isMeant: (name: string) => boolean): readonly Party[] | Fault;
 }
@@ -261,17 +261,17 @@ export class GraceMarks {
   }
 
   /**
-   * Returns the strongest mode that valid marks of others keep in a file, and when that ends at the latest,
-   * in milliseconds since 1970; null when there is none. `marks` has what is known of them, if the file is
-   * open.
+   * Returns the strongest mode that valid marks of others keep in a file, the run of that mark, and when it
+   * ends at the latest, in milliseconds since 1970; null when there is none. `marks` has what is known of
+   * them, if the file is open.
    */
   strongest(
     { name, marks }: { readonly name: string; readonly marks?: FileMarks },
     head: Uint8Array,
-  ): { readonly mode: Mode; readonly untilWallMs: number } | null {
+  ): { readonly mode: Mode; readonly run: number; readonly untilWallMs: number } | null {
     const now = this.#clock.now();
     let mode: Mode = "NL";
-    let untilWallMs = 0;
+    let [run, untilWallMs] = [0, 0];
     for (let slot = 0; slot < MARK_SLOTS; slot++) {
       const mark = marks?.isOwn(slot) ? undefined : readMark(head, slot);
       const isStronger = (other: Mode) => MODES.indexOf(other) > MODES.indexOf(mode);
@@ -279,11 +279,12 @@ export class GraceMarks {
       const left = this.#left(slot, mark, name);
       if (!isStronger(left.mode)) continue;
       mode = left.mode;
+      run = runOf(mark);
       const forMs = (marks?.latestMs(slot, mark, now) ?? Infinity) - now;
       const graceMs = graceOf(mark) - left.deadForMs;
       untilWallMs = Math.round(this.#clock.wallMs() + Math.max(0, Math.min(forMs, graceMs, left.forMs)));
     }
-    return mode === "NL" ? null : { mode, untilWallMs };
+    return mode === "NL" ? null : { mode, run, untilWallMs };
   }
 
   /** Whether no client has a lock of that mark: none was told of one, or its time is over. */
@@ -352,9 +353,12 @@ function hasLines(head: Uint8Array): boolean {
   return false;
 }
 
-/** Whether any slot has a mark. */
-export function hasMarks(head: Uint8Array): boolean {
-  for (let slot = 0; slot < MARK_SLOTS; slot++) if (readMark(head, slot)) return true;
+/** Whether any slot has a mark; with `run`, one of that run. */
+export function hasMarks(head: Uint8Array, run?: number): boolean {
+  for (let slot = 0; slot < MARK_SLOTS; slot++) {
+    const mark = readMark(head, slot);
+    if (mark && (run === undefined || runOf(mark) === run)) return true;
+  }
   return false;
 }
 

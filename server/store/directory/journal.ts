@@ -247,6 +247,8 @@ export class Journals implements SessionJournals {
   #lines: Lines | undefined;
   readonly #dead = new Map<string, DeadJournal>();
   readonly #status = emptyStatus();
+  /** Whether the file of a name may still have a grace mark of a run. Not asked where that takes long. */
+  mayHaveMark: (name: string, run: number) => boolean = () => true;
 
   /**
    * Returns the slots that a new daemon should not take: those of all journals. If these are all slots, only
@@ -595,9 +597,11 @@ export class Journals implements SessionJournals {
     return { mode: union(modes), forMs, deadForMs: now - journal.deadMs };
   }
 
-  /** Returns a client that has a lock on `name` of a daemon whose grace mark was just looked at. */
-  holderOf(name: string): Party | undefined {
-    const journal = [...this.#dead.values()].find((journal) => this.#leftIn(journal, name).mode !== "NL");
+  /** Returns a client that has a lock on `name` of the run whose grace mark was just looked at. */
+  holderOf(name: string, run: number): Party | undefined {
+    const isIts = (journal: DeadJournal) =>
+      journal.run?.run === run && this.#leftIn(journal, name).mode !== "NL";
+    const journal = this.#dead.values().find(isIts);
     const found = journal && locksOn(journal, withoutSlot(name)).find(([place]) => place.name === name);
     return found && partyAt(...found);
   }
@@ -656,8 +660,23 @@ export class Journals implements SessionJournals {
     done({
       keys: () => journals.values().flatMap((journal) => indexOf(journal).keys()),
       has: (name) => !this.#awaitedOn(journals, name).next().done,
-      get: (name) => describeLeft([...this.#awaitedOn(journals, name)]),
+      get: (name) => describeLeft(this.#withMarks(this.#awaitedOn(journals, name))),
     });
+  }
+
+  /**
+   * Leaves out, and forgets, the locks whose files were deleted: these are lost, and their names may be
+   * another's. Only as many files are read as a list shows holders.
+   */
+  #withMarks(locks: Iterable<AwaitedLock>): AwaitedLock[] {
+    const marked = [];
+    for (const awaited of locks) {
+      const { journal, place } = awaited;
+      const isShown = marked.length < LIST_PARTIES_MAX;
+      if (!isShown || this.mayHaveMark(place.name, journal.run?.run ?? -1)) marked.push(awaited);
+      else removeFromIndex(indexOf(journal), { places: [place] });
+    }
+    return marked;
   }
 
   /** Yields the locks on a name or its slots that are not over. */
@@ -669,13 +688,10 @@ export class Journals implements SessionJournals {
       for (const [place, found] of locksOn(journal, name)) {
         if (!left.getOrInsertComputed(place.name, isLeft)) continue;
         const { saved: { wanted, sinceMs, endsMs }, session: { graceMs, countsTtl } } = found;
-        const graceEndsMs = countsTtl ? endsMs : epochMs + journal.deadMs + graceMs;
-        const detachedUntil = graceMs > 0 && graceEndsMs !== null ? Math.round(graceEndsMs) : undefined;
-        const untilMs = Math.max(
-          graceMs > 0 ? detachedUntil ?? Infinity : 0,
-          sinceMs + (wanted.atLeastMs ?? 0),
-        );
-        if (untilMs >= wallMs) yield { place, found, detachedUntil };
+        const graceEndsMs = Math.min(epochMs + journal.deadMs + graceMs, countsTtl && endsMs || Infinity);
+        const detachedUntil = graceMs > 0 ? Math.round(graceEndsMs) : undefined;
+        const untilMs = Math.max(detachedUntil ?? 0, sinceMs + (wanted.atLeastMs ?? 0));
+        if (untilMs >= wallMs) yield { journal, place, found, detachedUntil };
       }
     }
   }
@@ -879,7 +895,7 @@ function addToIndex(index: Map<string, IndexedName>, found: SavedLock): void {
   }
 }
 
-function removeFromIndex(index: Map<string, IndexedName>, { places }: SavedRequest): void {
+function removeFromIndex(index: Map<string, IndexedName>, { places }: Pick<SavedRequest, "places">): void {
   for (const place of places) {
     const name = withoutSlot(place.name);
     const indexed = index.get(name);
@@ -904,6 +920,7 @@ function partyAt(place: SavedPlace, { id, lock, saved, session }: SavedLock): Pa
 
 /** A lock at one of its places, and until when its client may come back, if it has one. */
 interface AwaitedLock {
+  readonly journal: DeadJournal;
   readonly place: SavedPlace;
   readonly found: SavedLock;
   readonly detachedUntil: number | undefined;

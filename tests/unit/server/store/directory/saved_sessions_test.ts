@@ -878,6 +878,35 @@ Deno.test("[P-41] a lock of a dead daemon is listed for the grace of its own ses
   deepEqual(listed(), ["y"]);
 });
 
+for (const how of ["its grace is over before its ttl", "its file is deleted"]) {
+  Deno.test(`[P-40] [P-41] a lock of a dead daemon is not shown once others may have its name: ${how}`, () => {
+    using bench = new StoreBench();
+    const one = bench.daemon({ saves: true });
+    const session = "http" as SessionId;
+    one.store.openSession(session, undefined, bench.nowMs, { graceMs: GRACE_MS, countsTtl: true });
+    const wanted = { session, request: 1, names: ["x"], mode: "EX", waitMs: 0, ttlMs: 3_600_000 } as const;
+    one.store.acquire(wanted, bench.nowMs);
+    one.work();
+    one.kill();
+    const [next, last] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
+    const listed = () => {
+      last.store.list("s" as SessionId, 1, { prefix: "", after: "", shows: () => true, limit: 100 });
+      const answer = last.effects.at(-1);
+      ok(answer?.type === "listed");
+      return answer.names.map(({ held }) => held.map((party) => [party.session, party.detachedUntil]));
+    };
+    deepEqual(listed(), [[["http", BENCH_START_MS + 2 + GRACE_MS]]]);
+    if (how === "its file is deleted") Deno.removeSync(bench.path("x.lck"));
+    else bench.pass(GRACE_MS + 1);
+    deepEqual(listed(), []);
+    const token = next.grant(1, "EX", GRACED);
+    next.kill();
+    last.store.who("s" as SessionId, 2, "x", bench.nowMs);
+    const answer = last.effects.at(-1);
+    equal(answer?.type === "described" && answer.outsideHolder?.token, token);
+  });
+}
+
 for (const [kind, saves] of Object.entries(SAVES)) {
   Deno.test(`[P-41] locks whose clients have not come back since a death are listed as before (${kind})`, () => {
     using bench = new StoreBench();
