@@ -273,7 +273,8 @@ export class HttpLocks {
       wasGranted: false,
       hasEnded: false,
     };
-    this.#shares.add(account, 1);
+    // Only those that go on after a restart are above the share.
+    this.#shares.addPromised(account);
     const locks = this.#locks.get(session.id) ?? new Map<string, Entry>();
     this.#locks.set(session.id, locks.set(entry.id, entry));
     return entry;

@@ -343,6 +343,26 @@ Deno.test("[H-30] one caller has its share of locks and streams over HTTP, and a
   }
 });
 
+Deno.test("[H-30] locks that go on after a restart take no room from other callers", async () => {
+  using directory = temporaryDirectory();
+  const tokens = `${directory.path}/access-keys`;
+  writeAccessKeys(tokens, { eve: "acquire:*", ana: "acquire:*" });
+  const flags = ["--access-keys", tokens, "--http-locks-max", "8"];
+  const as = (subject: string) => ({ headers: { authorization: `Bearer ${testAccessKey(subject)}` } });
+  const takeShare = (peer: RestPeer, prefix: string) =>
+    Array.fromAsync({ length: 7 }, (_, n) => peer.acquire({ name: prefix + n, ttl: 60_000 }, as("eve")));
+  await using first = await startDaemon(directory.path, flags);
+  const old = await takeShare(new RestPeer(first), "old");
+  await first.daemon.stop();
+  await using next = await startDaemon(directory.path, flags);
+  const peer = new RestPeer(next);
+  await takeShare(peer, "new");
+  for (const { lock, key } of old) {
+    equal((await peer.ask(`POST /v1/locks/${lock}/renew`, { key, ...as("eve") })).status, 200);
+  }
+  await peer.acquire({ name: "other" }, as("ana"));
+});
+
 Deno.test("[H-30] who is refused a stream ends none of another caller that is about to come back", async () => {
   using directory = temporaryDirectory();
   const tokens = `${directory.path}/access-keys`;

@@ -79,7 +79,7 @@ import {
   type Waiter,
 } from "../../lock/request.ts";
 import { Resource } from "../../lock/resource.ts";
-import { refuseSlots, toBreak, withoutSlot } from "../../lock/slots.ts";
+import { refuseSlots, slotNames, toBreak, withoutSlot } from "../../lock/slots.ts";
 import { type Cycle, findCycle } from "../../lock/wait_graph.ts";
 import {
   type Adopted,
@@ -126,7 +126,7 @@ import {
   unavailable,
 } from "./requests.ts";
 import { ANSWER_MS, CANNOT_RESUME, type EtcdSession, EtcdSessions, type Resuming } from "./sessions.ts";
-import { type Promotion, Transactions } from "./transactions.ts";
+import { type Guard, type Promotion, Transactions } from "./transactions.ts";
 
 /** Options of an etcd store. */
 export interface EtcdStoreOptions {
@@ -206,6 +206,10 @@ const SCANNED_PER_LOOK = 20_000;
 const UNANSWERED_MAX = 40_000;
 /** A try with this many keys in its way is costly: etcd reads 400 of them in a millisecond. */
 const CROWD_MIN = 250;
+/** Acquires and converts of one account at one name that etcd is asked at once. */
+const LANES = 16;
+/** Names of sessions from other daemons that are restored before the sockets have a turn. */
+const RESTORED_PER_LOOK = 1_000;
 /** How long a command about a lock waits for its turn, in milliseconds: later tasks are kept until then. */
 const TURN_MS_MAX = 60_000;
 
@@ -232,6 +236,7 @@ export class EtcdStore implements Store {
   readonly #taskTurns: CallLimiter;
   readonly #breakTurns: CallLimiter;
   readonly #scanQuota: Quota;
+  readonly #restoreQuota: Quota;
   /** Names with long queues at which waits may be granted, once there is time to look. */
   readonly #unscanned = new Set<string>();
   #isSearching = false;
@@ -246,8 +251,9 @@ export class EtcdStore implements Store {
   #breaks = 0;
   readonly #awaitedRevisions = new Set<{ readonly revision: number; readonly resolve: () => void }>();
   readonly #unanswered = new Shares("unanswered commands", UNANSWERED_MAX);
-  /** Lets each account have one costly try or convert under way. Its names are those of accounts. */
-  readonly #costlyTries = new SendOrder();
+  /** See {@link #inLane}. */
+  readonly #lanes = new SendOrder();
+  #nextLane = 0;
   /** The names of the locks and waits of each account. */
   readonly #used: Shares;
   readonly #probe = batched(() => this.#isCurrent());
@@ -273,6 +279,7 @@ export class EtcdStore implements Store {
     this.#taskTurns = new CallLimiter(options.nextLook, { most: Infinity, perLook: TASKS_PER_LOOK });
     this.#breakTurns = new CallLimiter(options.nextLook, { most: Infinity, perLook: 1 });
     this.#scanQuota = new Quota(SCANNED_PER_LOOK, options.nextLook);
+    this.#restoreQuota = new Quota(RESTORED_PER_LOOK, options.nextLook);
     this.#clocks.set(host.clock, host.zeroMs);
     const work = this.#work = new BackgroundWork(times.restMs, onBroken);
     const layout = this.#layout = new Layout(prefix);
@@ -338,31 +345,63 @@ export class EtcdStore implements Store {
     if (turn) request.sending = sending;
     void this.#queue(request, async () => {
       request.sending = undefined;
-      const costly = waitMs === 0 ? this.#asCostly(session, wanted) : undefined;
       try {
         // A try takes no place in a queue, so later requests need not wait for its answer.
         if (waitMs === 0) this.#order.leave(sending);
-        if (costly) await this.#costlyTries.enter(costly);
         if (request.enough < request.places.length) await this.#askForAny(request);
         else await this.#ask(request, request.names);
       } finally {
-        if (costly) this.#costlyTries.leave(costly);
         this.#order.leave(sending);
       }
     });
   }
 
   /**
-   * Returns an entry for {@link #costlyTries} if very many keys may be in the way of a request: etcd reads
-   * them all to refuse it.
+   * Runs a transaction of a request that compares the keys of some names, when few others of its account do
+   * so there; costly ones one at a time. etcd works on one after the other, and reads all keys of a name,
+   * also those that were deleted since its last compaction: so any of them may take long.
    */
-  #asCostly({ account }: EtcdSession, wanted: Sending): Sending | undefined {
+  async #inLane<T>(
+    request: LocalRequest,
+    { names, isCostly }: { readonly names: readonly string[]; readonly isCostly: boolean },
+    run: () => Promise<T>,
+  ): Promise<T> {
+    const [lane, { account }] = [this.#nextLane++ % LANES, request.session];
+    const keys = names.map((name) => `${lane}\0${name}\0${account}`);
+    const entry = { names: isCostly ? [...keys, account] : keys, mode: "EX" } as const;
+    const turn = this.#lanes.enter(entry);
+    if (turn) {
+      request.inLane = entry;
+      await turn;
+      request.inLane = undefined;
+    }
+    try {
+      return await run();
+    } finally {
+      this.#lanes.leave(entry);
+    }
+  }
+
+  /** Whether very many keys may be in the way of a request: etcd reads them all to refuse it. */
+  #meetsCrowd(wanted: Sending): boolean {
     let keys = 0;
     for (const name of wanted.names) {
       const resource = this.#mirror.resources.get(name);
       if (resource?.blocks(modeAt(wanted, name))) keys += resource.held.size + resource.waiting;
     }
-    return keys >= CROWD_MIN ? { names: [account], mode: "EX" } : undefined;
+    return keys >= CROWD_MIN;
+  }
+
+  /**
+   * Whether etcd may take long to refuse an acquire. A wait behind a crowd is alone at its names anyway; one
+   * with another number of slots is refused in every mode.
+   */
+  #isCostly(wanted: Acquire): boolean {
+    const { resources } = this.#mirror;
+    const hasCrowdOfSlots = (name: string) =>
+      wanted.slots !== undefined || resources.has(slotNames(name, 1)[0]!);
+    return (wanted.waitMs === 0 && this.#meetsCrowd(wanted)) ||
+      !!refuseSlots(resources, wanted, hasCrowdOfSlots);
   }
 
   /** Returns the names of a request at which nothing is in its way, as far as the mirror knows. */
@@ -413,7 +452,7 @@ export class EtcdStore implements Store {
     const isNew = session.opened === undefined;
     let isUnsure = false;
     try {
-      const outcome = await this.#sessions.decide(session, (guard, isRepeated) => {
+      const build = (guard: Guard, isRepeated: boolean) => {
         // The request was withdrawn before it was sent.
         if (request.isLeaving && !isRepeated) return undefined;
         // Another daemon may have granted it at other names.
@@ -430,7 +469,9 @@ export class EtcdStore implements Store {
         });
         const values = { waiting, granted: grantedValue(waiting, this.#moment) };
         return this.#transactions.acquire(guard, request, { taken, ...values, isTry, isRepeated, onlyWaits });
-      }, { fences: true, isNew });
+      };
+      const decide = () => this.#sessions.decide(session, build, { fences: true, isNew });
+      const outcome = await this.#inLane(request, { names, isCostly: this.#isCostly(wanted) }, decide);
       if (isUnsure) return session.epoch;
       if (!outcome || request.state === "ended") return undefined;
       const { succeeded, answers, revision } = outcome;
@@ -912,15 +953,10 @@ export class EtcdStore implements Store {
       this.#deadlines.remove(reply);
       this.#settle(session, reply);
       this.#setDue(begun, reply.dueMs);
-      const costly = covers(lock.mode, mode)
-        ? undefined
-        : this.#asCostly(session, { names: lock.names, mode });
-      try {
-        if (costly) await this.#costlyTries.enter(costly);
-        await this.#convert(begun);
-      } finally {
-        if (costly) this.#costlyTries.leave(costly);
-      }
+      // A weaker mode is given without a comparison.
+      const names = covers(lock.mode, mode) ? [] : lock.names;
+      const isCostly = this.#meetsCrowd({ names, mode });
+      await this.#inLane(lock, { names, isCostly }, () => this.#convert(begun));
       if (reply.isGiven) await this.#takeConversionBack(begun);
     }, { isOrdered: true, waitMs, isConvert: true, needsMode: true });
   }
@@ -1297,6 +1333,7 @@ export class EtcdStore implements Store {
     this.#settle(session, request);
     // It counts for no limit from now on, so it must not stay behind others.
     if (request.sending) this.#order.leave(request.sending);
+    if (request.inLane) this.#lanes.leave(request.inLane);
     if (session.requests.delete(id)) {
       session.names -= wanted.names.length;
       this.#used.add(session.account, -wanted.names.length);
@@ -1391,13 +1428,17 @@ export class EtcdStore implements Store {
     const session = await this.#sessions.takeOver(id, client);
     if (!session || "code" in session) return session;
     if (!await this.reached(session.epoch)) return CANNOT_RESUME;
+    while (this.#restoreQuota.renewed) await this.#restoreQuota.renewed;
     // A second resume may have been faster.
     if (this.#sessions.all.has(id)) return CANNOT_RESUME;
     const known = this.#mirror.sessions.get(id);
     if (!known) return undefined;
     // Another daemon has it by now, or it comes back here.
     if (known.epoch !== session.epoch) return CANNOT_RESUME;
-    for (const request of known.locks.requests.values()) this.#restore(session, request);
+    for (const request of known.locks.requests.values()) {
+      this.#restore(session, request);
+      void this.#restoreQuota.use(request.places.length);
+    }
     const stage = await this.#sessions.admit(session);
     if (stage !== "active") return stage === "over" && !session.isSilent ? undefined : CANNOT_RESUME;
     // The locks that it lost while no daemon had it, if that was recorded.

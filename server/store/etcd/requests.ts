@@ -63,6 +63,8 @@ export class LocalRequest implements Timed {
   openValue: string | undefined = undefined;
   /** Its place in the {@link SendOrder}, while it waits there. */
   sending: Sending | undefined = undefined;
+  /** The same, while it waits for other transactions of its account. */
+  inLane: Sending | undefined = undefined;
   /** Whether this daemon has sent it. */
   wasSent = false;
   /** Whether the client was told the result of the acquire. */

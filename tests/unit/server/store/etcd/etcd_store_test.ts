@@ -1051,24 +1051,40 @@ Deno.test("[P-86] EtcdStore revokes the leases of large sessions one at a time",
   deepEqual([most, etcd.leases.size], [1, 0]);
 });
 
-for (const [holders, mode, isAlone] of [[300, "EX", true], [300, "CR", false], [3, "EX", false]] as const) {
-  Deno.test(`[P-86] EtcdStore sends tries one at a time that a crowd blocks (${mode}, ${holders} readers)`, async () => {
-    let [running, most] = [0, 0];
+const PLAIN = { names: ["x"], mode: "PR" } as const;
+const SLOTTED = { names: slotNames("x", 2), mode: "EX", slots: 2, take: 1 } as const;
+
+for (
+  const [what, count, before, tried, atOnce] of [
+    ["that a crowd blocks", 300, PLAIN, { ...PLAIN, mode: "EX" }, 1],
+    ["with slots beside a crowd without", 300, { ...PLAIN, mode: "NL" }, SLOTTED, 1],
+    ["without slots beside a crowd with them", 300, SLOTTED, { ...PLAIN, mode: "NL" }, 1],
+    ["beside a crowd", 300, PLAIN, { ...PLAIN, mode: "CR" }, 16],
+    ["that a few block", 3, PLAIN, { ...PLAIN, mode: "EX" }, 16],
+  ] as const
+) {
+  Deno.test(`[P-86] EtcdStore sends a client's tries of one name ${what}: ${atOnce} at a time`, async () => {
+    let [running, most, isSlow] = [0, 0, false];
     const quick = new FakeEtcd().calls();
-    const transact: typeof quick.transact = (transaction) => {
+    const transact: typeof quick.transact = async (transaction) => {
       most = Math.max(most, ++running);
-      return quick.transact(transaction).finally(() => running--);
+      for (let turns = 0; isSlow && turns < 4; turns++) await breathe();
+      return await quick.transact(transaction).finally(() => running--);
     };
     await using stage = new EtcdStage({ calls: () => ({ ...quick, transact }), daemons: 1 });
     const [store, session] = [stage.stores[0]!, "a" as SessionId];
-    const wish = { session, names: ["x"], waitMs: 0 };
     store.openSession(session, undefined, 0);
-    for (let request = 1; request <= holders; request++) store.acquire({ ...wish, request, mode: "PR" }, 0);
+    for (let request = 1; request <= count; request++) {
+      store.acquire({ ...before, session, request, waitMs: Infinity }, 0);
+    }
     await stage.settle();
     most = stage.effects.length = 0;
-    for (let request = 1_000; request < 1_010; request++) store.acquire({ ...wish, request, mode }, 0);
+    isSlow = true;
+    for (let request = 1_000; request < 1_020; request++) {
+      store.acquire({ ...tried, session, request, waitMs: 0 }, 0);
+    }
     await stage.settle();
-    deepEqual([most === 1, stage.effects.length], [isAlone, 10]);
+    deepEqual([most, stage.effects.length], [atOnce, 20]);
   });
 }
 

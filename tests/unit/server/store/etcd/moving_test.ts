@@ -597,3 +597,26 @@ Deno.test("[P-100] a late copy of a renewal does not undo the release of a lock 
   ok(adopted && "lost" in adopted);
   deepEqual([...adopted.kept?.keys() ?? []], [1]);
 });
+
+Deno.test("[P-86] EtcdStore lets its sockets have a turn between large sessions that it takes over", async () => {
+  await using stage = new FakeEtcdStage();
+  const [one, two] = stage.stores as [EtcdStore, EtcdStore];
+  const sessions = ["a", "b", "c"] as SessionId[];
+  for (const session of sessions) {
+    one.openSession(session, undefined, 0, { graceMs: 5_000, digest: "d1", account: session });
+    for (let request = 1; request <= (session === "c" ? 1 : 30); request++) {
+      const names = Array.from({ length: 20 }, (_, index) => `${session}${request}-${index}`);
+      one.acquire({ session, request, names, mode: "EX", waitMs: 0 }, 0);
+    }
+  }
+  await stage.settle();
+  const look = Promise.withResolvers<void>();
+  stage.nextLook = () => look.promise;
+  for (const session of ["a", "b"]) ok(await adopt(two, "d1", 1, session));
+  const last = adopt(two, "d1", 1, "c");
+  await breathe();
+  equal(two.lockCount, 60);
+  look.resolve();
+  ok(await last);
+  equal(two.lockCount, 61);
+});
