@@ -625,11 +625,11 @@ export class LockTable {
 
   /**
    * Does the same for as many names as are enough: then the request has only their places left. Returns a
-   * place that another process blocks, if too few are free.
+   * place that another process blocks, if too few are free. `chosen`: its first places, if it has these.
    */
-  #reserveSome(request: LockRequest, now: number): "granted" | "later" | Fault | Place {
-    const { places, enough, wanted: { waitMs } } = request;
-    const chosen: Place[] = [];
+  #reserveSome(request: LockRequest, now: number, chosen: Place[] = []): "granted" | "later" | Fault | Place {
+    const { enough, wanted: { waitMs } } = request;
+    const places = request.places.slice(chosen.length);
     let outside = places.find((place) => this.#claims.keptOut(place)) ?? request.place;
     const free = places.filter((place) => place.resource.lets(place) && !this.#claims.keptOut(place));
     for (const [index, place] of free.entries()) {
@@ -953,12 +953,35 @@ export class LockTable {
     if (place.orphan) resource.drop(place);
     else if (typeof answer !== "number") {
       resource.drop(place);
-      return this.#setBack(place, answer, now);
+      const mayChoose = answer === "outside" && request.wanted.take !== undefined;
+      return mayChoose ? this.#chooseAnother(place, now) : this.#setBack(place, answer, now);
     } else {
       place.token = answer;
       if (!request.places.some(({ asked }) => asked)) this.#grant(request, now);
     }
     this.#resettle(resource, now);
+  }
+
+  /**
+   * Lets an ADMITTING request that takes some of several names go on with the next ones, in place of one that
+   * another process blocks. If it began with the first again, it might never come to the last.
+   */
+  #chooseAnother(blocked: Place, now: number): void {
+    const { request, resource, mode } = blocked;
+    const all = this.#placesFor(request);
+    const rest = all.slice(all.findIndex((place) => place.resource === request.places.at(-1)?.resource) + 1);
+    const chosen = request.places.filter((place) => place !== blocked);
+    request.places = [...chosen, ...rest];
+    const outcome = rest.length > 0 ? this.#reserveSome(request, now, chosen) : blocked;
+    if (typeof outcome === "object") {
+      return this.#setBack(blocked, outcome instanceof Place ? "outside" : outcome, now);
+    }
+    if (outcome === "granted") this.#grant(request, now);
+    const waits = request.wanted.waitMs > 0;
+    if (waits) this.#claims.awaitOutside(resource.name, mode, now);
+    if (resource.queue) resource.queue.isSearched = false;
+    this.#resettle(resource, now, { modes: waits ? MODE_BIT[mode] : 0 });
+    for (const place of all) this.#dropIfEmpty(place.resource);
   }
 
   /**

@@ -240,4 +240,22 @@ const CASES: Readonly<Record<string, Case>> = {
     bench.until(() => other.holds(2), handOverMs);
     for (const name of ["x", "y", "z"]) equal(one.refusal(20 + name.charCodeAt(0), "EX", { name }), "BUSY");
   },
+
+  "[P-23] [P-105] a try of some of several names gets the first ones that no other daemon holds": (
+    _bench,
+    daemon,
+  ) => {
+    const [one, other] = [daemon(), daemon()];
+    one.grant(1, "EX", { name: "a" });
+    one.grant(2, "EX", { name: "c" });
+    const taken = [1, 2, 3, 4].map((take) => {
+      const answer = other.acquireAll(take, ["a", "b", "c", "d", "e"], 0, { take });
+      if (answer?.type !== "granted") return answer?.type === "refused" && answer.code;
+      other.release(take);
+      return answer.fenced.map(({ name }) => name).join("");
+    });
+    deepEqual(taken, ["b", "bd", "bde", "BUSY"]);
+    equal(other.store.resources.size, 0);
+    for (const [index, name] of ["b", "d", "e"].entries()) one.grant(3 + index, "EX", { name });
+  },
 };

@@ -215,10 +215,16 @@ export class BenchDaemon {
     equal(this.effects.some((one) => one.type === "released" && one.lock === lock), true);
   }
 
-  /** Asks for several names in EX. */
-  acquireAll(request: number, names: readonly string[], waitMs: number, graceMs = 0): Effect | undefined {
+  /** Asks for several names in EX, or for `take` of them. */
+  acquireAll(
+    request: number,
+    names: readonly string[],
+    waitMs: number,
+    { graceMs = 0, take }: { graceMs?: number; take?: number } = {},
+  ): Effect | undefined {
     this.#open("s", graceMs);
-    this.store.acquire({ session: "s" as SessionId, request, names, mode: "EX", waitMs }, this.#bench.nowMs);
+    const wanted = { session: "s" as SessionId, request, names, mode: "EX", waitMs, take } as const;
+    this.store.acquire(wanted, this.#bench.nowMs);
     this.work();
     return this.answer(request);
   }

@@ -92,6 +92,8 @@ export interface SavedSession {
   readonly subject?: string | undefined;
   readonly account?: string | undefined;
   readonly countsTtl?: boolean | undefined;
+  /** On NFS, until its locks are continued: the runs that had it before, whose grace marks keep them. */
+  readonly earlierRuns?: readonly number[];
   readonly sinceMs: number;
 }
 

@@ -30,8 +30,16 @@ export type Operation =
     readonly union: Mode;
     readonly graceMs: number;
     readonly tells: boolean;
-    /** Continue this lock of a dead daemon instead, if it is still valid. */
-    readonly before?: { readonly run: number; readonly token: number; readonly valueOpen: boolean };
+  }
+  /** Continue a lock of a dead daemon, if a grace mark of one of `runs` has kept it. */
+  | {
+    readonly op: "reclaim";
+    readonly name: string;
+    readonly mode: Mode;
+    readonly graceMs: number;
+    readonly token: number;
+    readonly valueOpen: boolean;
+    readonly runs: readonly number[];
   }
   /** Weaken the claim to `union`. */
   | { readonly op: "settle"; readonly name: string; readonly union: Mode }

@@ -8,11 +8,10 @@
 import type { Fault } from "../../../../client/protocol/codes.ts";
 import { ERRNO, lockRefused } from "../../../../ffi/errno.ts";
 import type { FileCalls } from "../../../../ffi/file_calls.ts";
-import type { Mode } from "../../../../client/protocol/modes.ts";
 import type { Admission } from "../../../lock/claims.ts";
-import { covers } from "../../../lock/mode.ts";
+import { covers, MODE_BIT, union as unionOf } from "../../../lock/mode.ts";
 import type { LeftName } from "../../store.ts";
-import { type ClaimedLock, hasToken, LocalClaims, NFS_TURNS } from "../claims.ts";
+import { hasToken, LocalClaims, NFS_TURNS } from "../claims.ts";
 import { entriesOf, Journals, slotsOfJournals, type TakenSession } from "../journal.ts";
 import { slotOf } from "../grace_marks.ts";
 import { Ledger, LedgerBusyError, LedgerError } from "../ledger.ts";
@@ -142,8 +141,16 @@ export class ClaimHost {
     const { name } = operation;
     const file = this.#files.get(name);
     switch (operation.op) {
-      case "admit":
-        return this.#admit(operation, now);
+      case "admit": {
+        const { mode, union, graceMs } = operation;
+        return this.#admitted(
+          name,
+          this.#claims.admit({ resource: { name }, mode, graceMs }, union, now),
+          operation,
+        );
+      }
+      case "reclaim":
+        return this.#admitted(name, this.#reclaim(operation, now), { tells: false });
       case "settle": {
         const { union } = operation;
         // The operation that should strengthen the claim may have failed meanwhile: here it is never
@@ -180,12 +187,8 @@ export class ClaimHost {
     }
   }
 
-  #admit(operation: Extract<Operation, { op: "admit" }>, now: number): Answer {
-    const { name, mode, union, graceMs, tells, before } = operation;
-    const wanted = { resource: { name }, mode, graceMs };
-    const admission = before
-      ? this.#goOn({ ...wanted, ...before }, union, now)
-      : this.#claims.admit(wanted, union, now);
+  /** Returns the answer to an admission; `tells`: with the holder elsewhere. */
+  #admitted(name: string, admission: Admission, { tells }: { readonly tells: boolean }): Answer {
     const file = this.#files.get(name);
     if (typeof admission === "number" && file) {
       const provenMs = this.#calls.provenMs(file.fd);
@@ -196,9 +199,14 @@ export class ClaimHost {
     return { type: "outside", holder: readHolderNote(this.#calls, file.fd) };
   }
 
-  #goOn(lock: ClaimedLock & { readonly run: number }, union: Mode, now: number): Admission {
-    const isHeld = this.#claims.reclaim(lock, lock.run, union, now);
-    return typeof isHeld === "object" ? isHeld : isHeld ? lock.token : "outside";
+  #reclaim({ name, runs, ...lock }: Extract<Operation, { op: "reclaim" }>, now: number): Admission {
+    // Only this thread knows the claim: the main one also counts what waiters have asked for in vain.
+    const claim = unionOf(MODE_BIT[this.#files.get(name)?.claim ?? "NL"] | MODE_BIT[lock.mode]);
+    for (const run of runs) {
+      const isHeld = this.#claims.reclaim({ ...lock, resource: { name } }, run, claim, now);
+      if (isHeld) return isHeld === true ? lock.token : isHeld;
+    }
+    return "outside";
   }
 
   #save({ entries, isWhole }: Extract<Operation, { op: "save" }>): Answer {
@@ -221,7 +229,8 @@ export class ClaimHost {
     }, (taken) => {
       if (taken && "code" in taken) refusal = taken;
       if (!taken || "code" in taken) return true;
-      const answer = this.#save({ op: "save", isWhole: false, entries: entriesOf(id, taken) });
+      const saved = { ...taken.saved, earlierRuns: [taken.run, ...taken.saved.earlierRuns ?? []] };
+      const answer = this.#save({ op: "save", isWhole: false, entries: entriesOf(id, { ...taken, saved }) });
       if (answer.type === "refused") refusal = answer.refusal;
       else session = taken;
       return !refusal;

@@ -156,6 +156,8 @@ export class NfsClaims implements Arbiter {
     this.#report(wasDown);
     for (let claim = this.#retries.takeDue(now); claim; claim = this.#retries.takeDue(now)) {
       this.#host.retry(claim.name, now);
+      // Its waiter asks for another name now, and comes back: the wait note stays, for the turns.
+      if (claim.choosers > 0 && claim.admissions === 0) this.#retrySoon(claim, now);
       this.#calmIfDone(claim);
     }
     if (now >= this.#signDueMs && !this.#isSigning) this.#sign(now);
@@ -164,7 +166,7 @@ export class NfsClaims implements Arbiter {
   }
 
   admit(candidate: Candidate, union: Mode, now: number): Admission {
-    const { resource: { name }, mode, request: { session } } = candidate;
+    const { resource: { name }, mode, request: { session, wanted } } = candidate;
     // The mark is not written anew at a renewal, so it has the longest grace from the start.
     const graceMs = Math.max(candidate.graceMs, session.graceMs);
     const claim = this.#claim(name);
@@ -181,8 +183,13 @@ export class NfsClaims implements Arbiter {
     if (tells) claim.toldMs = now;
     const asked: Asked = { candidate, claim, epoch: claim.epoch };
     this.#asked.add(asked);
+    const choices = wanted.take === undefined
+      ? []
+      : wanted.names.flatMap((one) => this.#known.get(one) ?? []);
+    for (const choice of choices) choice.choosers++;
     this.#send(claim, { op: "admit", name, mode, union, graceMs, tells }, (answer, then) => {
       claim.admissions--;
+      for (const choice of choices) choice.choosers--;
       if (this.#asked.delete(asked)) this.#host.admitted(candidate, this.#judge(asked, answer), then);
       this.#calmIfDone(claim);
     });
@@ -233,10 +240,10 @@ export class NfsClaims implements Arbiter {
         claim.continuing++;
         claim.wanted = unionOf(claim.wanted, mode);
         open++;
-        const { epoch, wanted: union } = claim;
+        const { epoch } = claim;
         const graceMs = Math.max(saved.graceMs, atLeastMs);
-        const before = { run, token, valueOpen };
-        this.#send(claim, { op: "admit", name, mode, union, graceMs, tells: false, before }, (answer) => {
+        const runs = [run, ...saved.earlierRuns ?? []];
+        this.#send(claim, { op: "reclaim", name, mode, graceMs, token, valueOpen, runs }, (answer) => {
           if (answer.type === "granted" && claim.epoch === epoch) {
             this.#believe(claim, answer);
             claim.continued = unionOf(claim.continued, mode);
@@ -361,14 +368,17 @@ export class NfsClaims implements Arbiter {
     if (!claim.awaiting) claim.backoffMs = NFS_RETRY_MS_MIN;
     claim.awaiting = true;
     if (claim.heapIndex === -1 || covers(claim.awaitedMode, mode)) claim.awaitedMode = mode;
-    if (claim.heapIndex === -1) {
-      claim.dueMs = now + claim.backoffMs * (0.5 + Math.random() / 2);
-      claim.backoffMs = Math.min(claim.backoffMs * 1.5, NFS_RETRY_MS_MAX);
-      this.#retries.add(claim);
-    }
+    this.#retrySoon(claim, now);
     if (now < claim.noteDueMs) return;
     claim.noteDueMs = now + NFS_TURNS.noteRenewMs;
     this.#send(claim, { op: "await", name, mode });
+  }
+
+  #retrySoon(claim: RemoteClaim, now: number): void {
+    if (claim.heapIndex !== -1) return;
+    claim.dueMs = now + claim.backoffMs * (0.5 + Math.random() / 2);
+    claim.backoffMs = Math.min(claim.backoffMs * 1.5, NFS_RETRY_MS_MAX);
+    this.#retries.add(claim);
   }
 
   /** Wipes the wait note when no request waits for the name any more. */
@@ -640,6 +650,8 @@ export class RemoteClaim implements Timed {
   errands = 0;
   /** Number of admissions among them. */
   admissions = 0;
+  /** Number of unanswered admissions whose requests could take this name as well. */
+  choosers = 0;
   /** Whether a proof was requested. */
   beating = false;
   /** The value block at the last grant. */

@@ -186,7 +186,7 @@ Deno.test("[I-8] of several names none is held while one is kept for a grace", (
   const [one, other, third] = [bench.daemon(), bench.daemon(), bench.daemon()];
   one.grant(1, "EX", { ...GRACED, name: "b" });
   one.kill();
-  equal(other.acquireAll(1, ["a", "b"], Infinity, GRACE_MS), undefined);
+  equal(other.acquireAll(1, ["a", "b"], Infinity, { graceMs: GRACE_MS }), undefined);
   deepEqual(said(bench, "a.lck"), []);
   third.grant(1, "EX", { name: "a" });
   third.release(1);

@@ -1714,6 +1714,46 @@ Deno.test("[I-12] while a file server is slow to say whether a lock goes on, nob
   equal(other.verified(1, "g"), token);
 });
 
+Deno.test("[I-18] on NFS a shared lock goes on at a daemon where a writer is just asking for its name", () => {
+  using bench = new StoreBench();
+  const [one, third, other] = [1, 2, 3].map(() => bench.daemon(SAVES.NFS)) as Trio;
+  third.grant(1, "PR");
+  const token = one.grant(1, "PR", GRACED);
+  one.kill();
+  const session = "w" as SessionId;
+  other.store.openSession(session, undefined, bench.nowMs, {});
+  other.store.adoptSession("g" as SessionId, { isProven: () => true }, () => {});
+  // The session is found; the writer asks before it is taken.
+  other.courier?.work();
+  other.store.tick(bench.nowMs);
+  other.store.acquire({ session, request: 1, names: ["x"], mode: "EX", waitMs: Infinity }, bench.nowMs);
+  other.work();
+  equal(other.verified(1, "g"), token);
+  other.release(1, "g");
+  third.release(1);
+  bench.until(() => other.holds(1, "w"), 2 * GRACE_MS);
+});
+
+Deno.test("[I-18] on NFS a lock goes on though one daemon after the other dies while it continues the session", () => {
+  using bench = new StoreBench();
+  const one = bench.daemon(SAVES.NFS);
+  const token = one.grant(1, "EX", GRACED);
+  one.kill();
+  for (let deaths = 0; deaths < 2; deaths++) {
+    const next = bench.daemon(SAVES.NFS);
+    next.store.adoptSession("g" as SessionId, { isProven: () => true }, () => {});
+    // The session is found, and written into its journal.
+    for (let step = 0; step < 2; step++) {
+      next.courier?.work();
+      next.store.tick(bench.nowMs);
+    }
+    next.kill();
+  }
+  const last = bench.daemon(SAVES.NFS);
+  deepEqual(last.adopt("g")?.lost, []);
+  equal(last.verified(1, "g"), token);
+});
+
 Deno.test("a session that is being resumed on NFS is not resumed a second time meanwhile", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(SAVES.NFS), bench.daemon(SAVES.NFS)];

@@ -7,6 +7,7 @@ import { forwarded } from "../../../../../support/inline_courier.ts";
 import { ERRNO } from "../../../../../../ffi/errno.ts";
 import { beliefOf } from "../../../../../../server/store/directory/nfs/belief.ts";
 import { HEAD_BYTES } from "../../../../../../server/store/directory/record.ts";
+import { slotNames } from "../../../../../../server/lock/slots.ts";
 import type { SessionId } from "../../../../../../server/store/store.ts";
 import { BENCH_LEASE_MS, type BenchDaemon, StoreBench } from "../../../../../support/store_bench.ts";
 
@@ -213,3 +214,34 @@ Deno.test("[P-40] who and explain call no name free while the server is away", (
     refusal,
   ]);
 });
+
+/** Lets a round trip of 10 ms to the file server pass for a daemon. */
+function roundTrip(bench: StoreBench, daemon: BenchDaemon): void {
+  cut(daemon);
+  bench.pass(10);
+  cut(daemon, false);
+  daemon.courier?.work();
+  cut(daemon);
+}
+
+for (const others of ["keep all others", "pass each on among themselves"]) {
+  Deno.test(`[I-15] [P-104] behind a slow server a wait gets a slot, though clients of another daemon ${others}`, () => {
+    using bench = new StoreBench();
+    const [one, other] = [bench.daemon(NFS), bench.daemon(NFS)];
+    const names = slotNames("t", 16);
+    const held = others === "keep all others" ? names.slice(0, -1) : names;
+    let id = 0;
+    for (const name of held) one.grant(++id, "EX", { name });
+    cut(other);
+    other.acquireAll(1, names, Infinity, { take: 1 });
+    for (let trips = 0; !other.holds(1); trips++) {
+      ok(trips < 200, "it is granted");
+      roundTrip(bench, other);
+      // Seldom, so that no wait note is there by chance.
+      if (held !== names || trips % 40 !== 39) continue;
+      for (const name of names) one.wait(++id, "EX", { name });
+      for (let lock = id - 31; lock <= id - 16; lock++) if (one.holds(lock)) one.release(lock);
+    }
+    other.check();
+  });
+}
