@@ -1362,6 +1362,16 @@ class SeveralDaemonsTest(unittest.TestCase):
                     client.who("a")
                     lock.check()
 
+    def test_session_goes_on_in_a_cluster_without_trying_its_silent_daemon_first(self) -> None:
+        hello = {"guarantee": "quorum", "grace": 60_000, "secret": "x"}
+        resumed = {**hello, "locks": [{"lock": 2, "mode": "EX", "token": 1}]}
+        with FakeServer({**hello, "heartbeatMs": 1_000}) as one, one.listener.dup() as door, FakeServer(resumed) as two:
+            with distrilock.connect([one.url, two.url]) as client, client.lock("a"):
+                one.is_silent = True
+                self.assertEqual(two.heard.get(timeout=PATIENCE), "hello")
+                door.setblocking(False)
+                self.assertRaises(BlockingIOError, door.accept)
+
     def test_only_daemon_is_asked_while_it_drains(self) -> None:
         with FakeServer({}) as server, distrilock.connect(server.url, connect_timeout=1) as client, client.lock("a"):
             server.connection.sendall(b'{"push":"draining","closesIn":30000}\n')
