@@ -106,10 +106,10 @@ export class InlineCourier implements Courier {
     return !this.cutOff && this.#waiting.length > 0;
   }
 
-  /** Performs what was sent. Answers whether that was anything. */
-  work(): boolean {
+  /** Performs what was sent, or the first `most` of it. Answers whether that was anything. */
+  work(most = Infinity): boolean {
     if (!this.isAsked) return false;
-    for (const { id, operation } of this.#waiting.splice(0)) {
+    for (const { id, operation } of this.#waiting.splice(0, most)) {
       this.performed.push(operation);
       this.onReply(0, { id, answer: this.#host.perform(operation) });
     }

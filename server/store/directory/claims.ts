@@ -29,7 +29,7 @@ import type { Admission, Candidate, Claims } from "../../lock/claims.ts";
 import type { SetValue } from "../../lock/commands.ts";
 import { compatible, covers } from "../../lock/mode.ts";
 import { isBelow } from "../../lock/paths.ts";
-import { GraceMarks, hasMarks, type Runs } from "./grace_marks.ts";
+import { GraceMarks, hasMarks, type Runs, type Slots } from "./grace_marks.ts";
 import { Journals, type TakenSession } from "./journal.ts";
 import { Ledger, LedgerBusyError, LedgerError } from "./ledger.ts";
 import {
@@ -73,7 +73,7 @@ const YIELD_LOOK_MS = 500;
 export interface LocalClaimsOptions {
   readonly calls: FileCalls;
   readonly files: LockFiles;
-  readonly ledger: TokenSource;
+  readonly ledger: TokenSource & Slots;
   readonly clock: Clock;
   /** No other daemon uses the directory, and no kernel locks are taken. */
   readonly sole?: boolean;
@@ -88,6 +88,8 @@ export interface LocalClaimsOptions {
 type Wanted = Pick<Candidate, "mode" | "graceMs"> & {
   readonly resource: { readonly name: string };
   readonly request?: { readonly wanted: { readonly yieldNotice?: boolean | undefined } };
+  /** It has waited for other names, so it is no newcomer at this one. */
+  readonly competes?: boolean;
 };
 
 /** A lock that may go on, with its fencing token. */
@@ -144,7 +146,8 @@ export class LocalClaims implements Claims {
     return true;
   }
 
-  admit({ resource, mode, graceMs: sessionMs, request }: Wanted, union: Mode, now: number): Admission {
+  admit(wanted: Wanted, union: Mode, now: number): Admission {
+    const { resource, mode, graceMs: sessionMs, request, competes = false } = wanted;
     const file = this.#files.open(resource.name, now);
     if ("code" in file) return file;
     if (request?.wanted.yieldNotice) this.#lookForWaiters(file, now);
@@ -165,7 +168,7 @@ export class LocalClaims implements Claims {
       if (bytes < 0) return this.#fail(file, before, `Cannot read ${file.path}: ${errnoText(-bytes)}`);
       this.#head.fill(0, bytes);
       const waits = this.#marks.keepOut(file, this.#head, { mode, graceMs }, now) ||
-        this.#notes.goFirst(file, this.#head, { mode, covered, now });
+        this.#notes.goFirst(file, this.#head, { mode, covered, competes, now });
       if (waits) {
         if (!covered) file.move(before);
         return "outside";
@@ -496,6 +499,11 @@ export class LocalClaims implements Claims {
     if (!file) return;
     file.awaiting = false;
     this.#notes.wipe(file);
+  }
+
+  /** See {@link WaitNotes.wipeOld}. */
+  wipeOldNotes(now: number): void {
+    this.#notes.wipeOld(now);
   }
 
   /** Whether the file of a name has a grace mark of a run, or cannot be read. */

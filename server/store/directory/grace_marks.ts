@@ -34,14 +34,16 @@ export const MARK_RETRY_MS = 250;
 const LETTER = "G";
 /** How many runs of daemons a mark can tell apart; its slot tells apart those that live together. */
 export const RUNS = 2 ** 14;
-/** Successive marks of a run differ, so that one which could not be wiped is not taken for the next. */
-const SERIALS = 2 ** 4;
+/**
+ * The marks of a run differ. Others may have waited out one that stayed when its claim was lost, and would
+ * take the grace of an equal one for over.
+ */
+const SERIALS = 2 ** 18;
 /** What stands beside the grace in the number of a mark. */
 const BESIDE = RUNS * SERIALS;
-assert(
-  LIFE_MS_MAX * BESIDE + BESIDE <= Number.MAX_SAFE_INTEGER,
-  "every grace fits into a line, with its run",
-);
+/** A mark has its grace in milliseconds as 16 bits and an exponent, rounded up: exact up to 65 s. */
+const MANTISSAS = 2 ** 16;
+assert(encodeGrace(LIFE_MS_MAX) * BESIDE + BESIDE <= Number.MAX_SAFE_INTEGER, "every grace fits into a line");
 
 /**
  * Returns a number for a run of a daemon, which is in its marks. `slotsAvoided`: not one that prefers one of
@@ -95,8 +97,8 @@ export interface Runs {
   break?(breaking: Breaking, isMeant: (name: string) => boolean): readonly Party[] | Fault;
 }
 
-/** The ledger, which assigns the slots. `whileFree` is absent on NFS, like {@link Runs.leftOn}. */
-type Slots = Pick<Ledger, "slot"> & Partial<Pick<Ledger, "whileFree">>;
+/** The ledger, which assigns the slots. */
+export type Slots = Pick<Ledger, "slot" | "whileFree">;
 
 /** A grant to be made. */
 interface Wanted {
@@ -126,6 +128,7 @@ export class GraceMarks {
    * under that claim. The file is then left alone for a while. Expired marks are wiped.
    */
   keepOut(file: LockFile, head: Uint8Array, { mode, graceMs }: Wanted, now: number): boolean {
+    file.marks.forgetGone(head);
     if (!hasLines(head)) return false;
     let waits = false;
     const over: number[] = [];
@@ -300,7 +303,7 @@ export class GraceMarks {
   #write(file: LockFile, mode: Mode): number {
     const { marks } = file;
     const serial = this.#serial = (this.#serial + 1) % SERIALS;
-    const number = mode === "NL" ? 0 : Math.ceil(marks.graceMs) * BESIDE + this.runs.run * SERIALS + serial;
+    const number = mode === "NL" ? 0 : encodeGrace(marks.graceMs) * BESIDE + this.runs.run * SERIALS + serial;
     if (mode === "NL") this.#line.fill(0);
     else writeLine(this.#line, 0, { letter: LETTER, number, mode, origin: "d" });
     const written = this.#calls.write(file.fd, this.#line, slotAt(marks.slot));
@@ -324,7 +327,7 @@ export class GraceMarks {
     };
     for (const slot of slots) {
       if (isAlone) wipe(slot);
-      else this.#ledger.whileFree?.(slot, () => wipe(slot));
+      else this.#ledger.whileFree(slot, () => wipe(slot));
     }
     if (isAlone && before !== "EX") file.move(before);
   }
@@ -364,7 +367,14 @@ export function hasMarks(head: Uint8Array, run?: number): boolean {
 
 /** Returns the grace of a mark, in milliseconds. */
 export function graceOf({ number }: Mark): number {
-  return Math.floor(number / BESIDE);
+  const grace = Math.floor(number / BESIDE);
+  return grace % MANTISSAS * 2 ** Math.floor(grace / MANTISSAS);
+}
+
+function encodeGrace(ms: number): number {
+  let exponent = 0;
+  while (ms > (MANTISSAS - 1) * 2 ** exponent) exponent++;
+  return exponent * MANTISSAS + Math.ceil(ms / 2 ** exponent);
 }
 
 function runOf({ number }: Mark): number {
@@ -396,6 +406,13 @@ export class FileMarks {
     const untilMs = seenMs + graceOf(mark);
     (this.#dead ??= new Map()).set(slot, { ...mark, untilMs });
     return untilMs;
+  }
+
+  /** Forgets the marks that the file's head does not have any more: an equal one would be a new one. */
+  forgetGone(head: Uint8Array): void {
+    this.#dead?.forEach(({ number }, slot, dead) => {
+      if (readMark(head, slot)?.number !== number) dead.delete(slot);
+    });
   }
 
   /** Whether the slot has this daemon's own mark. Without one the slot may have another owner by now. */

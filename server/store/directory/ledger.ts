@@ -77,6 +77,8 @@ export interface LedgerOptions {
   readonly slot?: number;
   /** Slots that are taken only when there is no other one. */
   readonly slotsAvoided?: ReadonlySet<number> | undefined;
+  /** Longest wait for the transaction of another, in milliseconds, unless the last one was in vain. */
+  readonly patienceMs?: number;
 }
 
 /** The ledger of an open directory. Failures throw a LedgerError, unless a method says otherwise. */
@@ -87,6 +89,8 @@ export class Ledger {
   readonly #path: string;
   readonly #wallMs: () => number;
   readonly #sole: boolean;
+  readonly #slotsAt: number;
+  readonly #patienceMs: number | undefined;
   readonly #line = new Uint8Array(LINE_BYTES);
   #fd: number;
   #floor: number;
@@ -99,21 +103,24 @@ export class Ledger {
   #syncedLimit = -1;
   /** A transaction could not be unlocked: all daemons of the directory wait for this one. */
   #isStuck = false;
+  /** The last transaction has waited in vain: another daemon may have stopped within its own. */
+  #wasBusy = false;
   /** The path does not lead to this file any more, so others may have created another one. */
   #isGone = false;
 
   private constructor(
     calls: FileCalls,
     path: string,
-    { fd, wallMs, sole = false, lane = 0, slot = -1, slotsAvoided = new Set() }: LedgerOptions & {
-      readonly fd: number;
-    },
+    options: LedgerOptions & { readonly fd: number },
   ) {
+    const { fd, wallMs, sole = false, lane = 0, slot = -1, slotsAvoided = new Set(), patienceMs } = options;
     this.#calls = calls;
     this.#path = path;
     this.#fd = fd;
     this.#wallMs = wallMs;
     this.#sole = sole;
+    this.#slotsAt = SLOT_BYTES + lane * MARK_SLOTS;
+    this.#patienceMs = patienceMs;
     // After an error nothing is unlocked here: the caller closes the file.
     if (!tryFor(STARTING_MS_MAX, () => this.#tryLock(LOCK_WRITE, STARTING_BYTE))) {
       throw new LedgerError(`Cannot lock ${path}: another daemon has been starting for too long`);
@@ -139,7 +146,7 @@ export class Ledger {
     const first = slot < 0 ? Math.abs(Math.floor(wallMs())) : slot;
     const slots = Array.from({ length: MARK_SLOTS }, (_, tries) => (first + tries) % MARK_SLOTS);
     slots.sort((one, other) => Number(slotsAvoided.has(one)) - Number(slotsAvoided.has(other)));
-    this.slot = slots.find((one) => this.#tryLock(LOCK_WRITE, SLOT_BYTES + lane * MARK_SLOTS + one)) ?? -1;
+    this.slot = slots.find((one) => this.#tryLock(LOCK_WRITE, this.#slotsAt + one)) ?? -1;
     this.#unlock();
     if (this.#isStuck) throw new LedgerError(`Cannot unlock ${path}`);
   }
@@ -196,10 +203,11 @@ export class Ledger {
 
   /** Calls `work` if no other daemon has a slot for grace marks; none gets it meanwhile. */
   whileFree(slot: number, work: () => void): void {
-    const isOwn = slot === this.slot;
-    if (!isOwn && this.#calls.tryLock(this.#fd, LOCK_WRITE, SLOT_BYTES + slot, 1) < 0) return;
+    const [isOwn, byte] = [slot === this.slot, this.#slotsAt + slot];
+    // Several daemons may do so at once, in different files.
+    if (!isOwn && this.#calls.tryLock(this.#fd, LOCK_READ, byte, 1) < 0) return;
     work();
-    if (!isOwn) this.#calls.tryLock(this.#fd, LOCK_UNLOCK, SLOT_BYTES + slot, 1);
+    if (!isOwn) this.#calls.tryLock(this.#fd, LOCK_UNLOCK, byte, 1);
   }
 
   /** Reads the file; on NFS this fails if its locks were lost. */
@@ -275,8 +283,9 @@ export class Ledger {
 
   #transaction<T>(change: (top: number) => T): T {
     try {
-      const isLocked = tryFor(TRANSACTION_MS_MAX, () => this.#tryLock(LOCK_WRITE, TRANSACTION_BYTE));
-      if (!isLocked) throw new LedgerBusyError();
+      const waitMs = this.#wasBusy ? TRANSACTION_MS_MAX : this.#patienceMs ?? TRANSACTION_MS_MAX;
+      this.#wasBusy = !tryFor(waitMs, () => this.#tryLock(LOCK_WRITE, TRANSACTION_BYTE));
+      if (this.#wasBusy) throw new LedgerBusyError();
       if (this.#isGone || this.#calls.links(this.#fd) < 1) {
         throw new LedgerError(
           `Cannot use ${this.#path}: it was deleted or moved while the daemon ran; restart all daemons of the directory`,

@@ -200,6 +200,8 @@ export class WaitNotes {
   readonly #clock: Clock;
   readonly #turns: Turns;
   readonly #line = new Uint8Array(LINE_BYTES);
+  /** Files with notes that are aged by sight. */
+  readonly #seen = new Set<LockFile>();
 
   constructor(calls: FileCalls, clock: Clock, turns: Turns) {
     this.#calls = calls;
@@ -214,16 +216,17 @@ export class WaitNotes {
   goFirst(
     file: LockFile,
     lines: Uint8Array,
-    { mode, covered, now }: { mode: Mode; covered: boolean; now: number },
+    { mode, covered, competes, now }: { mode: Mode; covered: boolean; competes: boolean; now: number },
   ): boolean {
-    // A daemon that waits itself competes with the other waiting ones.
-    if (covered ? now - file.claimedMs < this.#turns.turnMs : file.awaiting) return false;
+    // A daemon that waits itself competes with the other waiting ones, once they have had time for a try.
+    const isEqual = competes || (file.awaiting && now >= file.leaveUntilMs);
+    if (covered ? now - file.claimedMs < this.#turns.turnMs : isEqual) return false;
     if (covered && !compatible(file.yieldsTo, mode)) return true;
     const awaited = this.awaited(file, lines, now);
     if (awaited === undefined || compatible(awaited, mode)) return false;
     if (covered) file.yieldsTo = awaited;
-    // By sight a note may be old: then it keeps only this one newcomer away.
-    else if (this.#turns.noteAge === "by clock") this.#leaveTo(file, awaited, now);
+    // By sight a note may be old: the daemon keeps trying meanwhile, and is granted as soon as it is gone.
+    else if (!file.awaiting) this.#leaveTo(file, this.#turns.noteAge === "by clock" ? awaited : "NL", now);
     return true;
   }
 
@@ -265,12 +268,27 @@ export class WaitNotes {
     file.noteMs = 0;
   }
 
+  /**
+   * Wipes the notes that were seen, and not renewed since. When their files have been closed, they would
+   * count anew, and keep each try away.
+   */
+  wipeOld(now: number): void {
+    for (const file of this.#seen) {
+      if (now - file.seenNoteMs <= this.#turns.noteFreshMs) continue;
+      this.#seen.delete(file);
+      const isThere = file.fd >= 0 && this.#calls.read(file.fd, this.#line, NOTE_AT) === LINE_BYTES &&
+        readNumber(this.#line, 0, "W") === file.seenNote;
+      if (isThere) this.#calls.write(file.fd, this.#line.fill(0), NOTE_AT);
+    }
+  }
+
   #isFresh(file: LockFile, noteMs: number, now: number): boolean {
     const { noteAge, noteFreshMs } = this.#turns;
     if (noteAge === "by clock") return Math.abs(this.#clock.wallMs() - noteMs) <= noteFreshMs;
     if (file.seenNote !== noteMs) {
       file.seenNote = noteMs;
       file.seenNoteMs = now;
+      this.#seen.add(file);
     }
     return now - file.seenNoteMs <= noteFreshMs;
   }

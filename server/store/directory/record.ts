@@ -5,7 +5,7 @@
  * ```text
  * T0000001805234567 PR d 9f3c12ab   token record: highest token, mode of its grants, creator of the file
  * W0001763724600123 EX d 1b2c3d4e   wait note of a daemon: wall clock in ms, mode for which it waits
- * G0000002621440417 EX d 5e6f7a8b   64 slots for grace marks: grace in ms with a random value, mode
+ * G0021474945794465 EX d 5e6f7a8b   64 slots for grace marks: grace, run and count in one number, mode
  * ```
  *
  * Record: `tokens.ts`; note: `notes.ts`; marks: `grace_marks.ts`. The ledger has lines in the same format.

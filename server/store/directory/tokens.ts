@@ -23,7 +23,7 @@ export interface FileRecord extends TokenRecord {
 }
 
 /** The part of the ledger that provides numbers above all tokens. */
-export type TokenSource = Pick<Ledger, "floor" | "reserve" | "cover" | "slot">;
+export type TokenSource = Pick<Ledger, "floor" | "reserve" | "cover">;
 
 /** How often a damaged record is read again: it may just be being written. */
 const READ_TRIES = 3;

@@ -21,7 +21,7 @@ import { fnv1a } from "../record.ts";
 export type Operation =
   /**
    * Strengthen the claim to `union` if needed, and return a token for a grant in `mode`. `tells`: if others
-   * block it, name one of them.
+   * block it, name one of them. `competes`: do not let other waiting daemons go first.
    */
   | {
     readonly op: "admit";
@@ -30,6 +30,7 @@ export type Operation =
     readonly union: Mode;
     readonly graceMs: number;
     readonly tells: boolean;
+    readonly competes?: boolean;
   }
   /** Continue a lock of a dead daemon, if a grace mark of one of `runs` has kept it. */
   | {

@@ -8,12 +8,12 @@
 import type { Fault } from "../../../../client/protocol/codes.ts";
 import { ERRNO, lockRefused } from "../../../../ffi/errno.ts";
 import type { FileCalls } from "../../../../ffi/file_calls.ts";
-import type { Admission } from "../../../lock/claims.ts";
+import { type Admission, TRY_ADMISSION_MS } from "../../../lock/claims.ts";
 import { covers, MODE_BIT, union as unionOf } from "../../../lock/mode.ts";
 import type { LeftName } from "../../store.ts";
 import { hasToken, LocalClaims, NFS_TURNS } from "../claims.ts";
 import { entriesOf, Journals, slotsOfJournals, type TakenSession } from "../journal.ts";
-import { slotOf } from "../grace_marks.ts";
+import { slotOf, type Slots } from "../grace_marks.ts";
 import { Ledger, LedgerBusyError, LedgerError } from "../ledger.ts";
 import { LockFiles, PRIVATE_DIRECTORY } from "../lock_files.ts";
 import { readHolderNote, writeHolderNote } from "../notes.ts";
@@ -84,6 +84,7 @@ export class ClaimHost {
     const answer = this.#perform(operation, now);
     if (now >= this.#tidyDueMs) {
       this.#tidyDueMs = now + TIDY_INTERVAL_MS;
+      this.#claims.wipeOldNotes(now);
       this.#files.tidy(now - IDLE_FILE_MS);
       this.#ledger.tidy();
     }
@@ -142,10 +143,10 @@ export class ClaimHost {
     const file = this.#files.get(name);
     switch (operation.op) {
       case "admit": {
-        const { mode, union, graceMs } = operation;
+        const { mode, union, graceMs, competes = false } = operation;
         return this.#admitted(
           name,
-          this.#claims.admit({ resource: { name }, mode, graceMs }, union, now),
+          this.#claims.admit({ resource: { name }, mode, graceMs, competes }, union, now),
           operation,
         );
       }
@@ -284,7 +285,7 @@ export interface PatientLedgerOptions {
  * The ledger of a directory on NFS. Its descriptor can lose its locks like any other. So it is opened on
  * demand, and again after any error.
  */
-export class PatientLedger implements TokenSource {
+export class PatientLedger implements TokenSource, Slots {
   readonly #calls: FileCalls;
   readonly #options: PatientLedgerOptions;
   #ledger: Ledger | undefined;
@@ -326,6 +327,21 @@ export class PatientLedger implements TokenSource {
     this.#use((ledger) => ledger.cover(token));
   }
 
+  whileFree(slot: number, work: () => void): void {
+    try {
+      this.#use((ledger) =>
+        ledger.whileFree(slot, () => {
+          // Unlocking clears the kernel's mark that the locks of a descriptor were lost.
+          ledger.prove();
+          work();
+        })
+      );
+    } catch (error) {
+      // The slot may have an owner.
+      if (!(error instanceof LedgerError)) throw error;
+    }
+  }
+
   /** Tries again to end a stuck transaction. */
   tidy(): void {
     this.#ledger?.tidy();
@@ -340,7 +356,8 @@ export class PatientLedger implements TokenSource {
     const { path, wallMs, bootMs, lane, slotsAvoided, onOtherSlot } = this.#options;
     this.#provenMs = bootMs();
     const wanted = { slot: this.#slot, slotsAvoided: slotsAvoided?.() };
-    const ledger = Ledger.open(this.#calls, path, { wallMs, lane, ...wanted });
+    // A transaction takes several round trips, and all lanes of all daemons may want one.
+    const ledger = Ledger.open(this.#calls, path, { wallMs, lane, patienceMs: TRY_ADMISSION_MS, ...wanted });
     if (ledger.slot !== this.#slot && ledger.slot >= 0) {
       try {
         onOtherSlot?.(ledger.slot);

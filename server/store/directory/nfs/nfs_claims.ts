@@ -29,8 +29,8 @@ import { Heap, type Timed } from "../../../base/deadlines.ts";
 import type { Log } from "../../../base/log.ts";
 import type { Admission, Candidate } from "../../../lock/claims.ts";
 import type { SetValue } from "../../../lock/commands.ts";
-import { covers, MODE_BIT, union as unionOfSet } from "../../../lock/mode.ts";
-import { Place } from "../../../lock/request.ts";
+import { compatible, covers, MODE_BIT, union as unionOfSet } from "../../../lock/mode.ts";
+import { type LockRequest, Place } from "../../../lock/request.ts";
 import {
   type Arbiter,
   type ArbiterHost,
@@ -61,6 +61,9 @@ const CLOSING_MS = 1_000;
 const BEAT_MAX = 32;
 /** Number of checks of all claims within one heartbeat interval. */
 const ROUNDS_A_BEAT = 5;
+/** The pause after a failed attempt is random: up to so many times its duration, and so many milliseconds. */
+const PAUSE_ATTEMPTS = 4;
+const PAUSE_MS_MAX = 1_000;
 /** The lane that writes the roster and the journal. */
 const COMMON_LANE = 0;
 
@@ -90,6 +93,21 @@ interface Asked {
   readonly epoch: number;
 }
 
+/** The admissions of a request for several names, until all are answered. */
+interface Attempt {
+  readonly request: LockRequest;
+  readonly startMs: number;
+  readonly claims: readonly RemoteClaim[];
+  /**
+   * The mode in which all names are kept for it. A waiter that takes only some is in no queue meanwhile, and
+   * must not be passed at those that it has not come to yet.
+   */
+  readonly keeps: Mode;
+  readonly refused: RemoteClaim[];
+  /** Number of unanswered admissions. */
+  open: number;
+}
+
 /** A question with a time limit. */
 interface Question extends Timed {
   readonly giveUp: (now: number) => void;
@@ -104,6 +122,7 @@ export class NfsClaims implements Arbiter {
   readonly journals: SessionJournals;
   readonly #known = new Map<string, RemoteClaim>();
   readonly #asked = new Set<Asked>();
+  readonly #attempts = new Map<LockRequest, Attempt>();
   /** Claims that wait for locks of others. */
   readonly #retries = new Heap<RemoteClaim>();
   readonly #questions = new Heap<Question>();
@@ -157,7 +176,7 @@ export class NfsClaims implements Arbiter {
     for (let claim = this.#retries.takeDue(now); claim; claim = this.#retries.takeDue(now)) {
       this.#host.retry(claim.name, now);
       // Its waiter asks for another name now, and comes back: the wait note stays, for the turns.
-      if (claim.choosers > 0 && claim.admissions === 0) this.#retrySoon(claim, now);
+      if (claim.attempts?.size && claim.admissions === 0) this.#retrySoon(claim, now);
       this.#calmIfDone(claim);
     }
     if (now >= this.#signDueMs && !this.#isSigning) this.#sign(now);
@@ -166,7 +185,8 @@ export class NfsClaims implements Arbiter {
   }
 
   admit(candidate: Candidate, union: Mode, now: number): Admission {
-    const { resource: { name }, mode, request: { session, wanted } } = candidate;
+    const { resource: { name }, mode, request } = candidate;
+    const { session, wanted } = request;
     // The mark is not written anew at a renewal, so it has the longest grace from the start.
     const graceMs = Math.max(candidate.graceMs, session.graceMs);
     const claim = this.#claim(name);
@@ -183,17 +203,46 @@ export class NfsClaims implements Arbiter {
     if (tells) claim.toldMs = now;
     const asked: Asked = { candidate, claim, epoch: claim.epoch };
     this.#asked.add(asked);
-    const choices = wanted.take === undefined
-      ? []
-      : wanted.names.flatMap((one) => this.#known.get(one) ?? []);
-    for (const choice of choices) choice.choosers++;
-    this.#send(claim, { op: "admit", name, mode, union, graceMs, tells }, (answer, then) => {
+    const attempt = wanted.names.length === 1
+      ? undefined
+      : this.#attempts.getOrInsertComputed(request, () => this.#beginAttempt(request, now));
+    if (attempt) attempt.open++;
+    // Else two waiters would each keep the other from the names at which it has left its notes.
+    const competes = request.hasWaited && request.enough > 1;
+    this.#send(claim, { op: "admit", name, mode, union, graceMs, tells, competes }, (answer, then) => {
       claim.admissions--;
-      for (const choice of choices) choice.choosers--;
+      if (answer.type === "outside") attempt?.refused.push(claim);
       if (this.#asked.delete(asked)) this.#host.admitted(candidate, this.#judge(asked, answer), then);
+      if (attempt && --attempt.open === 0) this.#endAttempt(attempt, then);
       this.#calmIfDone(claim);
     });
     return "later";
+  }
+
+  #beginAttempt(request: LockRequest, now: number): Attempt {
+    const { hasWaited, wanted: { take, names, mode } } = request;
+    const claims = names.map((name) => this.#claim(name));
+    const keeps = hasWaited && take !== undefined ? mode : "NL";
+    for (const claim of claims) claim.countAttempt(keeps, 1);
+    return { request, startMs: now, claims, keeps, refused: [], open: 0 };
+  }
+
+  #endAttempt({ request, startMs, claims, keeps, refused }: Attempt, now: number): void {
+    this.#attempts.delete(request);
+    for (const claim of claims) claim.countAttempt(keeps, -1);
+    const waits = request.state === "waiting";
+    if (waits && request.enough > 1) {
+      // Another daemon may have had the rest of the names for its attempt: one has to come back first.
+      const pauseMs = Math.random() * Math.min(PAUSE_ATTEMPTS * (now - startMs), PAUSE_MS_MAX);
+      for (const claim of refused.filter(({ heapIndex }) => heapIndex !== -1)) {
+        this.#retries.remove(claim);
+        this.#retrySoon(claim, now + pauseMs);
+      }
+    }
+    const free = claims.filter(({ heapIndex }) => heapIndex === -1);
+    for (const claim of claims) this.#forgetIfIdle(claim);
+    if (!waits && keeps === "NL") return;
+    for (const { name } of free) this.#host.retry(name, now);
   }
 
   #judge({ candidate, claim, epoch }: Asked, answer: Answer): Exclude<Admission, "later"> {
@@ -357,9 +406,13 @@ export class NfsClaims implements Arbiter {
     return endMs - bootMs;
   }
 
-  keptOut({ resource: { name }, mode }: Candidate): boolean {
+  keptOut({ resource: { name }, mode, request }: Candidate): boolean {
     const claim = this.#known.get(name);
-    return claim !== undefined && claim.heapIndex !== -1 && covers(mode, claim.awaitedMode);
+    if (claim === undefined) return false;
+    if (claim.heapIndex !== -1 && covers(mode, claim.awaitedMode)) return true;
+    const own = this.#attempts.get(request);
+    if (own) return request.state === "waiting";
+    return claim.attempts?.keys().some((kept) => !compatible(kept, mode)) ?? false;
   }
 
   /** Tries again soon at first, then less and less often; the wait note is renewed from time to time. */
@@ -538,9 +591,10 @@ export class NfsClaims implements Arbiter {
     });
   }
 
-  #forgetIfIdle({ name, wanted, errands, awaiting, heapIndex, unnoted, continuing }: RemoteClaim): void {
-    const isIdle = wanted === "NL" && errands + continuing === 0 && !awaiting && heapIndex === -1 && !unnoted;
-    if (isIdle) this.#known.delete(name);
+  #forgetIfIdle(claim: RemoteClaim): void {
+    const { name, wanted, errands, awaiting, heapIndex, unnoted, continuing, attempts } = claim;
+    const isUsed = wanted !== "NL" || errands + continuing > 0 || attempts?.size;
+    if (!isUsed && !awaiting && heapIndex === -1 && !unnoted) this.#known.delete(name);
   }
 }
 
@@ -650,8 +704,8 @@ export class RemoteClaim implements Timed {
   errands = 0;
   /** Number of admissions among them. */
   admissions = 0;
-  /** Number of unanswered admissions whose requests could take this name as well. */
-  choosers = 0;
+  /** The number of attempts for this name and others, by {@link Attempt.keeps}. */
+  attempts: Map<Mode, number> | undefined;
   /** Whether a proof was requested. */
   beating = false;
   /** The value block at the last grant. */
@@ -674,4 +728,11 @@ export class RemoteClaim implements Timed {
   heapIndex = -1;
 
   constructor(readonly name: string, readonly lane: number) {}
+
+  countAttempt(keeps: Mode, change: 1 | -1): void {
+    const attempts = this.attempts ??= new Map();
+    const count = (attempts.get(keeps) ?? 0) + change;
+    if (count > 0) attempts.set(keeps, count);
+    else attempts.delete(keeps);
+  }
 }

@@ -473,7 +473,7 @@ Deno.test("[I-12] GraceMarks stays in the slot where its mark stands when the le
   using bench = new StoreBench();
   const path = bench.path("x.lck");
   const file = new LockFile(bench.libc, "x", path, bench.libc.open(path, "create-new"), true, 0);
-  const ledger = { slot: 3 };
+  const ledger = { slot: 3, whileFree: () => {} };
   const marks = new GraceMarks(bench.libc, { now: () => 0, wallMs: () => 0 }, ledger);
   file.move("EX");
   for (const [slot, mode] of [[3, "PR"], [5, "EX"]] as const) {
@@ -492,7 +492,7 @@ Deno.test("[I-12] GraceMarks finds the mark of a dead daemon in a slot that was 
   using bench = new StoreBench();
   const path = bench.path("x.lck");
   const file = new LockFile(bench.libc, "x", path, bench.libc.open(path, "create-new"), true, 0);
-  const ledger = { slot: 3 };
+  const ledger = { slot: 3, whileFree: () => {} };
   const marks = new GraceMarks(bench.libc, { now: () => 0, wallMs: () => 0 }, ledger);
   const head = new Uint8Array(HEAD_BYTES);
   const wanted = { mode: "EX", graceMs: GRACE_MS } as const;
@@ -500,7 +500,7 @@ Deno.test("[I-12] GraceMarks finds the mark of a dead daemon in a slot that was 
   marks.leave(file, head, wanted);
   ok(marks.weaken(file, "NL"));
   ledger.slot = 5;
-  writeLine(head, slotAt(3), { letter: "G", number: GRACE_MS * 2 ** 18, mode: "EX", origin: "d" });
+  writeLine(head, slotAt(3), { letter: "G", number: GRACE_MS * 2 ** 32, mode: "EX", origin: "d" });
   equal(marks.strongest(file, head)?.mode, "EX");
   ok(marks.keepOut(file, head, wanted, 0));
   bench.libc.close(file.fd);

@@ -279,6 +279,22 @@ onEach(
   },
 );
 
+onEach(
+  "[I-18] a lock does not go on after another has had its name, beside a reader at a third daemon",
+  (saves) => {
+    using bench = new StoreBench();
+    const [one, other, reader] = [bench.daemon(saves), bench.daemon(saves), bench.daemon(saves)];
+    reader.grant(1, "CR");
+    one.grant(1, "PR", GRACED);
+    one.kill();
+    waited(bench, other, 1, "CW");
+    other.release(1);
+    const last = bench.daemon(saves);
+    last.adopt("g");
+    equal(last.holds(1, "g"), false);
+  },
+);
+
 Deno.test("a journal that could not be written is written when there is room, though nobody asks for anything", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];

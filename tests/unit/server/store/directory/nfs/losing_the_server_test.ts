@@ -9,6 +9,8 @@ import { beliefOf } from "../../../../../../server/store/directory/nfs/belief.ts
 import { HEAD_BYTES } from "../../../../../../server/store/directory/record.ts";
 import { slotNames } from "../../../../../../server/lock/slots.ts";
 import type { SessionId } from "../../../../../../server/store/store.ts";
+import { IDLE_FILE_MS } from "../../../../../../server/store/directory/claims.ts";
+import { GRACED, waited } from "../../../../../support/mark_scenario.ts";
 import { BENCH_LEASE_MS, type BenchDaemon, StoreBench } from "../../../../../support/store_bench.ts";
 
 const { believedMs, beatMs } = beliefOf(BENCH_LEASE_MS);
@@ -245,3 +247,86 @@ for (const others of ["keep all others", "pass each on among themselves"]) {
     other.check();
   });
 }
+
+Deno.test("[I-12] each grace is waited for, however many locks a host has granted since the last one", () => {
+  for (let between = 0; between < 16; between++) {
+    using bench = new StoreBench();
+    const server = forgetfulFiles(bench.libc);
+    const [one, other] = [bench.daemon({ ...NFS, wrap: () => server.calls }), bench.daemon(NFS)];
+    const graced = { ...GRACED, graceMs: 100 };
+    one.grant(1, "EX", graced);
+    server.forget();
+    equal(one.verified(1, "g"), undefined);
+    waited(bench, other, 1, "EX");
+    other.release(1);
+    for (let id = 2; id < 2 + between; id++) one.grant(id, "EX", { ...graced, name: `other-${id}` });
+    one.grant(100, "EX", graced);
+    one.kill();
+    equal(other.refusal(2, "EX"), "BUSY", `after ${between} other locks`);
+  }
+});
+
+Deno.test("a waiter whose host died does not keep away tries that come seldom", () => {
+  using bench = new StoreBench();
+  const [one, other] = [bench.daemon(NFS), bench.daemon(NFS)];
+  one.grant(1, "EX");
+  other.wait(1, "EX");
+  other.kill();
+  one.release(1);
+  one.acquire(2, "EX");
+  for (let ms = 0; ms < 2 * IDLE_FILE_MS; ms += beatMs) {
+    bench.nowMs += beatMs;
+    bench.pass(1);
+  }
+  one.grant(3, "EX");
+});
+
+/** Lets a millisecond pass in which the file server does one operation for each daemon. */
+function slowly(bench: StoreBench): void {
+  for (const daemon of bench.daemons) {
+    cut(daemon, false);
+    daemon.courier?.work(1);
+    cut(daemon);
+  }
+  bench.pass(1);
+}
+
+for (const [count, take, holdMs] of [[1, undefined, 100], [8, undefined, 10], [16, 10, 10]] as const) {
+  Deno.test(`[I-15] two hosts take turns whose clients lock ${take ?? count} of ${count} names again and again`, () => {
+    using bench = new StoreBench();
+    const names = Array.from({ length: count }, (_, index) => `n${index}`);
+    const clients = [0, 1].map(() => ({ daemon: bench.daemon(NFS), id: 0, sinceMs: 0, heldMs: 0 }));
+    for (const { daemon } of clients) cut(daemon);
+    while (bench.nowMs < 6_000) {
+      for (const client of clients) {
+        const { daemon, id } = client;
+        if (daemon.holds(id)) client.heldMs++;
+        if (id === 0 || client.heldMs > holdMs) {
+          if (id > 0) daemon.release(id);
+          Object.assign(client, { sinceMs: bench.nowMs, heldMs: 0 });
+          daemon.acquireAll(++client.id, names, Infinity, take ? { take } : {});
+        }
+        ok(bench.nowMs - client.sinceMs < 2_000, `request ${client.id} is granted`);
+      }
+      slowly(bench);
+    }
+    for (const { daemon } of clients) daemon.check();
+  });
+}
+
+Deno.test("[I-15] [P-104] behind a slow server the waits for a slot are granted in their order", () => {
+  using bench = new StoreBench();
+  const [one, other] = [bench.daemon(NFS), bench.daemon(NFS)];
+  const names = slotNames("t", 8);
+  const ids = [1, 2, 3, 4, 5, 6];
+  names.forEach((name, index) => one.grant(index + 1, "EX", { name }));
+  for (const id of ids) other.acquireAll(id, names, Infinity, { take: 1 });
+  cut(other);
+  for (const id of ids) {
+    one.release(names.length + 1 - id);
+    const granted = () => ids.filter((each) => other.holds(each));
+    for (let trips = 0; granted().length < id && trips < 1_000; trips++) roundTrip(bench, other);
+    deepEqual(granted(), ids.slice(0, id));
+  }
+  other.check();
+});

@@ -2,11 +2,12 @@
 import { deepEqual, equal, notEqual, ok, throws } from "node:assert/strict";
 import { ERRNO } from "../../../../../../ffi/errno.ts";
 import { Libc } from "../../../../../../ffi/libc.ts";
-import { LedgerError } from "../../../../../../server/store/directory/ledger.ts";
+import { LedgerBusyError, LedgerError } from "../../../../../../server/store/directory/ledger.ts";
 import { LEASE_MS_LEAST } from "../../../../../../server/store/directory/nfs/belief.ts";
 import { PatientLedger } from "../../../../../../server/store/directory/nfs/claim_host.ts";
 import { BENCH_START_MS } from "../../../../../support/store_bench.ts";
 import { temporaryDirectory } from "../../../../../support/daemon.ts";
+import { forwarded } from "../../../../../support/inline_courier.ts";
 import { FaultyFiles } from "../../../../../support/faulty_files.ts";
 import { forgetfulFiles } from "../../../../../support/forgetful_files.ts";
 
@@ -87,4 +88,26 @@ Deno.test("[I-12] PatientLedger gives up a slot that was forgotten, before it is
   notEqual(ledger.slot, slot);
   equal(other.slot, slot);
   for (const one of [ledger, other]) one.close();
+});
+
+Deno.test("PatientLedger waits for the transactions of other hosts, but only once for one that has stopped", () => {
+  using directory = temporaryDirectory();
+  using libc = Libc.open();
+  let busyTries = 0;
+  const tryLock: typeof libc.tryLock = (...call) => busyTries-- > 0 ? -ERRNO.EAGAIN : libc.tryLock(...call);
+  const options = {
+    path: `${directory.path}/ledger`,
+    lane: 0,
+    wallMs: () => BENCH_START_MS,
+    bootMs: () => 0,
+  };
+  const ledger = new PatientLedger({ ...forwarded(libc), tryLock }, options);
+  const before = base(ledger);
+  busyTries = 200;
+  ok(base(ledger) > before);
+  busyTries = Infinity;
+  throws(() => base(ledger), LedgerBusyError);
+  busyTries = 200;
+  throws(() => base(ledger), LedgerBusyError);
+  ledger.close();
 });
