@@ -9,7 +9,6 @@ import { beliefOf } from "../../../../../../server/store/directory/nfs/belief.ts
 import { HEAD_BYTES } from "../../../../../../server/store/directory/record.ts";
 import { slotNames } from "../../../../../../server/lock/slots.ts";
 import type { SessionId } from "../../../../../../server/store/store.ts";
-import { IDLE_FILE_MS } from "../../../../../../server/store/directory/claims.ts";
 import { GRACED, waited } from "../../../../../support/mark_scenario.ts";
 import { BENCH_LEASE_MS, type BenchDaemon, StoreBench } from "../../../../../support/store_bench.ts";
 
@@ -274,7 +273,8 @@ Deno.test("a waiter whose host died does not keep away tries that come seldom", 
   other.kill();
   one.release(1);
   one.acquire(2, "EX");
-  for (let ms = 0; ms < 2 * IDLE_FILE_MS; ms += beatMs) {
+  // So long that the file is closed.
+  for (let ms = 0; ms < 60_000; ms += beatMs) {
     bench.nowMs += beatMs;
     bench.pass(1);
   }
