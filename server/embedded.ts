@@ -36,7 +36,7 @@ export interface DirectoryOptions extends Pick<ConnectOptions, "name" | "host" |
 /**
  * Opens a directory of locks, and creates it if it is missing. Resolves to a normal client with one session.
  * Its locks are kernel locks of this process, so they end with it in any case. Closing the client closes all
- * files.
+ * files. A relative path counts from the working directory at the time of the call.
  *
  * It needs Linux, and the permissions of a daemon except for the network: `--allow-ffi` (the C library), and
  * `--allow-read` and `--allow-write` (the directory). It does not keep the process alive, and the locks end
@@ -64,7 +64,10 @@ export interface DirectoryOptions extends Pick<ConnectOptions, "name" | "host" |
 export async function openDirectory(directory: string, options: DirectoryOptions = {}): Promise<Client> {
   const { name, host, reason, labels } = options;
   const { promise: broken, reject: onBroken } = Promise.withResolvers<never>();
-  const daemon = await startPortless(directory, options, onBroken);
+  // Files are opened by their paths later, when the working directory may be another one. `resolve` would
+  // change what `link/..` means.
+  const path = /^[^/]/.test(directory) ? `${Deno.cwd()}/${directory}` : directory;
+  const daemon = await startPortless(path, options, onBroken);
   const dial = () => Promise.resolve(openerFor(daemon, broken));
   // Reconnecting is useless: the only daemon ends with its client.
   const introduction = { name, host, reason, labels, reconnect: false };

@@ -7,6 +7,7 @@ import { openFilesBelow } from "../support/descriptors.ts";
 import { eventually, within } from "../support/eventually.ts";
 import { startHolderProcess } from "../support/holder_process.ts";
 import { lockedFiles } from "../support/kernel_locks.ts";
+import { BOUND } from "../support/tools.ts";
 
 const EXAMPLE = fileURLToPath(new URL("../../examples/without_daemon.ts", import.meta.url));
 
@@ -135,4 +136,27 @@ Deno.test("openDirectory needs the permissions of a daemon but for the network, 
   const { code, stdout, stderr } = await within("the end of the process", command.output());
   equal(code, 0, new TextDecoder().decode(stderr));
   match(new TextDecoder().decode(stdout), /^holding nightly with token \d+\na second try gets null\n$/);
+});
+
+/** Starts a program that has `openDirectory`, in a working directory. */
+function startProgram(cwd: string, text: string): Deno.ChildProcess {
+  const module = new URL("../../mod.ts", import.meta.url);
+  const config = fileURLToPath(new URL("../../deno.json", import.meta.url));
+  const code = `import { openDirectory } from "${module}"; ${text}`;
+  const [program = "", ...args] = [...BOUND, Deno.execPath(), "eval", "--quiet", `--config=${config}`, code];
+  return new Deno.Command(program, { args, cwd, stdin: "null", stdout: "piped" }).spawn();
+}
+
+Deno.test("[I-1] openDirectory keeps to its directory when the working directory changes", async () => {
+  using directory = temporaryDirectory();
+  Deno.mkdirSync(`${directory.path}/other/locks`, { recursive: true });
+  await using locks = await openDirectory(`${directory.path}/locks`);
+  await locks.acquire("a");
+  await using program = startProgram(
+    directory.path,
+    `await using locks = await openDirectory("locks");
+    Deno.chdir("other");
+    console.log(await locks.tryAcquire("a") ? "granted" : "busy");`,
+  );
+  equal(await within("the answer", new Response(program.stdout).text()), "busy\n");
 });
