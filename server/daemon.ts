@@ -308,6 +308,8 @@ export class Daemon {
     this.#timerDueMs = dueMs;
     const delayMs = Math.min(Math.max(0, dueMs - this.#clock.now()), TIMER_MS_MAX);
     this.#timer = setTimeout(() => this.#connections.turn(() => this.#tick()), delayMs);
+    // Without ports the daemon is part of another program, whose client keeps it alive while it waits.
+    if (!this.addresses.tcp && !this.addresses.http) Deno.unrefTimer(this.#timer);
   }
 
   #tick(): void {

@@ -39,9 +39,11 @@ export interface DirectoryOptions extends Pick<ConnectOptions, "name" | "host" |
  * files. A relative path counts from the working directory at the time of the call.
  *
  * It needs Linux, and the permissions of a daemon except for the network: `--allow-ffi` (the C library), and
- * `--allow-read` and `--allow-write` (the directory). It does not keep the process alive, and the locks end
- * with the process. NFS is the exception: there, workers (loaded like files) renew the locks with the server,
- * and keep the process alive until the client is closed.
+ * `--allow-read` and `--allow-write` (the directory).
+ *
+ * Like a client with `unref`, it keeps the process alive only while it waits for an answer or a lock. A held
+ * lock does not, nor does the next event of `watch` or `leader`. NFS is the exception: there, workers (loaded
+ * like files) renew the locks with the server, and keep the process alive until the client is closed.
  *
  * ```ts
  * import { equal } from "node:assert/strict";
@@ -70,7 +72,7 @@ export async function openDirectory(directory: string, options: DirectoryOptions
   const daemon = await startPortless(path, options, onBroken);
   const dial = () => Promise.resolve(openerFor(daemon, broken));
   // Reconnecting is useless: the only daemon ends with its client.
-  const introduction = { name, host, reason, labels, reconnect: false };
+  const introduction = { name, host, reason, labels, reconnect: false, unref: true };
   try {
     return await connectWith(ADDRESS, introduction, { dial });
   } catch (error) {

@@ -160,3 +160,21 @@ Deno.test("[I-1] openDirectory keeps to its directory when the working directory
   );
   equal(await within("the answer", new Response(program.stdout).text()), "busy\n");
 });
+
+Deno.test("a program that does not close its directory ends by itself, but not while it waits", async () => {
+  using directory = temporaryDirectory();
+  await using locks = await openDirectory(directory.path);
+  const lock = await locks.acquire("a");
+  await using program = startProgram(
+    directory.path,
+    `const locks = await openDirectory(".");
+    await locks.acquire("a", { wait: 50 }).catch(({ code }) => console.log(code));
+    await locks.acquire("a", { ttl: 3_600_000 });
+    console.log("granted");`,
+  );
+  const output = program.stdout.pipeThrough(new TextDecoderStream()).values();
+  equal((await within("the first wait", output.next())).value, "TIMEOUT\n");
+  await lock.release();
+  deepEqual(await within("the end of the process", Array.fromAsync(output)), ["granted\n"]);
+  equal((await program.status).code, 0);
+});
