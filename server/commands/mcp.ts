@@ -24,6 +24,7 @@ import { SOFTWARE_VERSION } from "../../client/protocol/version.ts";
 import { isAtOrAbove, isBelow, namesOfPaths } from "../lock/paths.ts";
 import { lockNameOf } from "../store/directory/lock_files.ts";
 import {
+  agentOwner,
   describeLock,
   findRepository,
   holdersOf,
@@ -161,6 +162,7 @@ class Claims {
   readonly #repository: Repository;
   readonly #open: () => Promise<Client>;
   readonly #tell: (news: string) => void;
+  readonly #owner = agentOwner();
   readonly #held = new Map<number, Lock>();
   /** What happened to claims since the last answer. */
   #news: string[] = [];
@@ -193,8 +195,8 @@ class Claims {
         mode,
         tree: true,
         reason,
-        // So that it never waits for itself.
-        owner: "agent",
+        // So that it never waits for itself, and `guard` knows whose the claim is.
+        owner: this.#owner,
         wait: waitMs,
         signal,
         onYield: (held, by) => {

@@ -149,8 +149,7 @@ export async function openClaims(
   { directory }: Repository,
   name: string,
 ): Promise<Client> {
-  const labels = { [AGENT_LABEL]: agentProcess() };
-  const introduction = { name, host: hostname(), labels };
+  const introduction = { name, host: hostname() };
   // All agents have to look at one place, so the environment does not count: `distrilock lock` sets it.
   if (words.text("server") === undefined) {
     try {
@@ -194,27 +193,28 @@ export async function holdersOf(client: Client, lock: string, isTaken = false): 
   }
 }
 
-/** The label of a claim with the process that it is for. */
-const AGENT_LABEL = "agent";
 /** Programs that only start others. */
 const LAUNCHER = /^(?:sh|bash|dash|zsh|env|npm .*|npx.*|systemd|init|tini|dumb-init|docker-init|catatonit)$/;
 
-/** Returns the process that has started this one, past shells and the like: the agent. */
-function agentProcess(): string {
+/**
+ * Returns the owner of claims: the agent, which is the process that has started this one, past shells and the
+ * like. A label would not do, since a long holder note leaves labels out.
+ */
+export function agentOwner(): string {
   const above = ancestors();
   const agent = above.find(({ program }) => !LAUNCHER.test(program)) ?? above[0];
-  return agent ? idOf(agent) : String(Deno.ppid);
+  return agent ? idOf(agent) : `agent ${Deno.ppid}`;
 }
 
 /** Whether a claim was made for an agent that this process works for. */
-export function isOwn({ client, labels }: Party): boolean {
+export function isOwn({ client, owner }: Party): boolean {
   if (client?.host !== undefined && client.host !== hostname()) return false;
-  return ancestors().some((process) => labels?.[AGENT_LABEL] === idOf(process));
+  return ancestors().some((process) => owner === idOf(process));
 }
 
 /** Containers on one host have processes of the same number, but not of the same time. */
 function idOf({ pid, startedAt }: ProcessRow): string {
-  return `${pid}.${startedAt}`;
+  return `agent ${pid}.${startedAt}`;
 }
 
 /** Lists the processes above this one, the nearest first. */

@@ -158,6 +158,19 @@ Deno.test("what an agent cannot have is refused at once, and it hears what to do
   equal((await other.ask("hook", long) as unknown as { code: number }).code, 2);
 });
 
+Deno.test("guard knows an agent's own claim, however long its path and its reason are", async () => {
+  using repository = newRepository();
+  await using one = (await Agent.start("first", repository.path)).agent;
+  await using other = (await Agent.start("second", repository.path)).agent;
+  const [short, long] = ["src/db/user.ts", `src/${"p".repeat(180)}`];
+  for (const path of [short, long]) {
+    match(await one.ask("claim", { paths: [path], reason: "r".repeat(200) }), /is yours/);
+    deepEqual(await one.ask("hook", path), { code: 0, text: "" });
+    equal((await other.ask("hook", path) as unknown as { code: number }).code, 2);
+  }
+  match(await other.ask("claims"), /^src\/db\/user.ts: first@/);
+});
+
 Deno.test("agents of two clones see each other's claims on a server", async () => {
   using clone = newRepository();
   using other = newRepository();

@@ -121,21 +121,26 @@ export class ValueBlocks {
 export const NOTE_TEXT_AT = HEAD_BYTES;
 
 const NOTE_BYTES_MAX = VALUE_AT - NOTE_TEXT_AT;
+/** Characters of a daemon's name that fit beside the longest path and the owner of an agent's claim. */
+const DAEMON_CUT_LENGTH = 8;
 
 /**
  * Writes the holder note, with the id of its writer. If it is too long, the labels are left out, then the
- * reason. It has no `expires`, since no renewal writes it again.
+ * reason, then the client, then most of the daemon's name. The owner and the path stay: `guard` decides by
+ * them. It has no `expires`, since no renewal writes it again.
  */
 export function writeHolderNote(calls: FileCalls, fd: number, holder: HolderNote, writer?: string): void {
   const { expires: _expires, ...party } = holder;
   const { labels: _labels, ...short } = party;
-  const { reason: _reason, client: _client, ...shortest } = short;
-  for (const shown of [party, short, shortest]) {
+  const { reason: _reason, ...shorter } = short;
+  const { client: _client, ...shortest } = shorter;
+  const cut = { ...shortest, daemon: holder.daemon?.slice(0, DAEMON_CUT_LENGTH) };
+  for (const shown of [party, short, shorter, shortest, cut]) {
     const bytes = new TextEncoder().encode(JSON.stringify({ ...shown, writer }) + "\n");
     if (bytes.length > NOTE_BYTES_MAX) continue;
     const note = new Uint8Array(NOTE_BYTES_MAX).fill(0x20);
     note.set(bytes);
-    // A missing note affects people only.
+    // Exclusion does not depend on the note.
     calls.write(fd, note, NOTE_TEXT_AT);
     return;
   }

@@ -475,6 +475,15 @@ Deno.test("readHolderNote tells others than its writer who has the token that co
     equal(readHolderNote(libc, fd, "other"), undefined);
   }));
 
+Deno.test("readHolderNote tells the owner and the path of a holder whose texts are too long for the file", () =>
+  withFile((libc, fd) => {
+    const [owner, path, host] = ["agent 4194304.12345678901", "p".repeat(200), "h".repeat(64)];
+    const texts = { client: { name: "first", host }, reason: "r".repeat(256), daemon: `${host}[4194304]` };
+    writeHolderNote(libc, fd, { ...HOLDER, ...texts, owner, path }, crypto.randomUUID());
+    const holder = readHolderNote(libc, fd, "other");
+    deepEqual([holder?.owner, holder?.path], [owner, path]);
+  }));
+
 Deno.test("readHolderNote takes nothing for a holder that no client could be told of", () =>
   withFile((libc, fd) => {
     for (
