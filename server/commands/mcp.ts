@@ -21,16 +21,15 @@ import { NAMES_PER_REQUEST_MAX } from "../../client/protocol/limits.ts";
 import type { NameState, Party } from "../../client/protocol/messages.ts";
 import { clientText } from "../../client/protocol/text.ts";
 import { SOFTWARE_VERSION } from "../../client/protocol/version.ts";
-import { isAtOrAbove, isBelow, namesOfPaths } from "../lock/paths.ts";
-import { lockNameOf } from "../store/directory/lock_files.ts";
+import { isAtOrAbove, namesOfPaths } from "../lock/paths.ts";
 import {
   agentOwner,
   describeLock,
   findRepository,
   holdersOf,
-  isThere,
   lockOfName,
   lockOfPath,
+  locksWithFiles,
   openClaims,
   type Repository,
 } from "./repository.ts";
@@ -283,16 +282,13 @@ class Claims {
 
   /** All names of the repository that somebody holds or waits for. */
   async #states(client: Client): Promise<NameState[]> {
-    const { name: prefix, directory } = this.#repository;
+    const repository = this.#repository;
+    const prefix = lockOfPath(repository, repository.root);
     const isOurs = (name: string) =>
       name === prefix || name.startsWith(`${prefix}/`) || name.startsWith(`${prefix}:`);
     const names = new Set<string>();
     for await (const { name } of client.list({ prefix })) names.add(name);
-    // Agents without a server have the directory open by themselves: the files say which names there are.
-    for (const file of isThere(directory) ? Deno.readDirSync(directory) : []) {
-      const name = lockNameOf(file.name);
-      if (name !== undefined && !isBelow(name)) names.add(name);
-    }
+    for (const name of locksWithFiles(repository)) names.add(name);
     const found = await Promise.all([...names].filter(isOurs).sort().map((name) => holdersOf(client, name)));
     return found.map(({ report: { outsideHolder, ...state } }) => {
       return outsideHolder ? { ...state, held: [...state.held, outsideHolder] } : state;

@@ -20,6 +20,8 @@ import { LOCK_NAME_BYTES_MAX } from "../../client/protocol/limits.ts";
 import type { NameReport, Party } from "../../client/protocol/messages.ts";
 import { lockNameOf, textOf } from "../../client/protocol/names.ts";
 import { openDirectory } from "../embedded.ts";
+import { isBelow } from "../lock/paths.ts";
+import { lockNameOf as lockOfFile } from "../store/directory/lock_files.ts";
 
 /** Options of the commands that work with claims. */
 export const REPOSITORY_OPTIONS: readonly OptionSpec[] = [
@@ -130,6 +132,12 @@ function withoutLinks(path: string): string {
 /** Returns the lock of something that is no file: a ticket, a port, a build output. */
 export function lockOfName({ name }: Repository, what: string): string {
   return lockNameOf(`${name}:${what}`);
+}
+
+/** Lists the locks that may be held without a server, where no daemon knows them all: those with a file. */
+export function locksWithFiles({ directory }: Repository): string[] {
+  const files = isThere(directory) ? [...Deno.readDirSync(directory)] : [];
+  return files.flatMap(({ name }) => lockOfFile(name) ?? []).filter((lock) => !isBelow(lock));
 }
 
 /** Returns the path or name that a lock stands for, for people: without line breaks and the like. */

@@ -67,9 +67,9 @@ class Agent implements AsyncDisposable {
 }
 
 /** A repository with two directories. */
-function newRepository(): { readonly path: string } & Disposable {
+function newRepository(name = "shop"): { readonly path: string } & Disposable {
   const scratch = Deno.makeTempDirSync({ prefix: "distrilock-agents-" });
-  const path = `${scratch}/shop`;
+  const path = `${scratch}/${name}`;
   Deno.mkdirSync(`${path}/.git`, { recursive: true });
   Deno.mkdirSync(`${path}/src/db`, { recursive: true });
   return { path, [Symbol.dispose]: () => Deno.removeSync(scratch, { recursive: true }) };
@@ -184,6 +184,17 @@ Deno.test("agents of two clones see each other's claims on a server", async () =
   match(await one.ask("claim", { paths: ["src/db"], reason: "new schema", access: "read" }), /is yours/);
   match(await two.ask("claims"), /^src\/db: first@.*, to read, for .* \(new schema\)$/);
   match(await two.ask("claim", { paths: ["src"], reason: "typo" }), /src\/db: first@/);
+});
+
+Deno.test("agents see the claims of a repository whose name is no lock name", async () => {
+  using repository = newRepository("my répo");
+  using locks = temporaryDirectory();
+  await using daemon = await startDaemon(locks.path);
+  await using one = (await Agent.start("first", repository.path, `--server=${daemon.url}`)).agent;
+  await using other = (await Agent.start("second", repository.path, `--directory=${locks.path}`)).agent;
+  match(await one.ask("claim", { paths: ["src/db"], names: ["release"], reason: "work" }), /is yours/);
+  match(await one.ask("claims"), /^src\/db: you, .*\nrelease: you, .*$/);
+  match(await other.ask("claims"), /^src\/db: first@.*\nrelease: first@.*$/);
 });
 
 Deno.test("[I-1] agents that edit the same files never write one together, and nothing stays claimed", async () => {
