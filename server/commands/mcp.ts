@@ -17,7 +17,7 @@ import { UsageError, type Words } from "../../client/cli/command.ts";
 import { age } from "../../client/cli/output.ts";
 import { LockError } from "../../client/errors.ts";
 import type { Lock } from "../../client/lock.ts";
-import { NAMES_PER_REQUEST_MAX } from "../../client/protocol/limits.ts";
+import { BLOCKED_BY_MAX, NAMES_PER_REQUEST_MAX } from "../../client/protocol/limits.ts";
 import type { NameState, Party } from "../../client/protocol/messages.ts";
 import { clientText } from "../../client/protocol/text.ts";
 import { SOFTWARE_VERSION } from "../../client/protocol/version.ts";
@@ -42,6 +42,9 @@ Do not write to what you could not claim: work on something else, or wait for it
 /** How often a wait reports that it goes on, in milliseconds: clients give up silent calls after a minute. */
 const PROGRESS_MS = 10_000;
 const WAIT_SECONDS_MAX = 3_600;
+/** Most lines of `claims`, and most for one name: a model reads them, and others can add to them. */
+const LINES_MAX = 100;
+const LINES_PER_NAME_MAX = 8;
 
 /** What `claim` takes. */
 const CLAIM = {
@@ -163,8 +166,8 @@ class Claims {
   readonly #tell: (news: string) => void;
   readonly #owner = agentOwner();
   readonly #held = new Map<number, Lock>();
-  /** What happened to claims since the last answer. */
-  #news: string[] = [];
+  /** The last thing that happened to each claim since the last answer. */
+  readonly #news = new Map<number, string>();
   #client: Promise<Client> | undefined;
 
   constructor(repository: Repository, open: () => Promise<Client>, tell: (news: string) => void) {
@@ -202,13 +205,18 @@ class Claims {
           // A daemon of the same directory does not say who it is.
           const waiter = by.session === "unknown" ? "somebody" : who(by);
           const what = this.#describe(held.names);
-          this.#note(`${waiter} waits for ${what}${why(by)}: release it as soon as you can`);
+          const news = `${waiter} waits for ${what}${why(by)}: release it as soon as you can`;
+          // Once between two answers: others can wait as often as they like.
+          if (!this.#news.has(held.id)) this.#tell(news);
+          this.#news.set(held.id, news);
         },
       });
       this.#held.set(lock.id, lock);
       lock.signal.addEventListener("abort", () => {
         if (!this.#held.delete(lock.id)) return;
-        this.#note(`You lost claim ${lock.id}, ${this.#describe(lock.names)}: do not write there any more`);
+        const news = `You lost claim ${lock.id}, ${this.#describe(lock.names)}: do not write there any more`;
+        this.#tell(news);
+        this.#news.set(lock.id, news);
       });
       return this.#withNews(
         `Claim ${lock.id} is yours: ${this.#describe(lock.names)}. Release it as soon as you are done.`,
@@ -249,14 +257,16 @@ class Claims {
   async list(): Promise<string> {
     const client = await this.#connected();
     const states = await this.#states(client);
-    const lines = states.flatMap(({ name, held, waiting }) => [
-      ...held.map((party) =>
-        `${this.#describe([name])}: ${this.#whose(party)}, ${since(party, client)}${why(party)}`
-      ),
-      ...waiting.map((party) =>
-        `${this.#describe([name])}: ${who(party)} waits, ${since(party, client)}${why(party)}`
-      ),
-    ]);
+    const lines = states.flatMap(({ name, held, waiting, heldCount, waitingCount }) => {
+      const shown = [
+        ...held.map((party) => `${this.#whose(party)}, ${since(party, client)}${why(party)}`),
+        ...waiting.map((party) => `${who(party)} waits, ${since(party, client)}${why(party)}`),
+      ].slice(0, LINES_PER_NAME_MAX);
+      const more = Math.max(heldCount, held.length) + waitingCount - LINES_PER_NAME_MAX;
+      if (more > 0) shown.push(`and ${more} more`);
+      return shown.map((line) => `${this.#describe([name])}: ${line}`);
+    });
+    if (lines.length > LINES_MAX) lines.splice(LINES_MAX, Infinity, "and more");
     return this.#withNews(lines.length === 0 ? "Nothing is claimed" : lines.join("\n"));
   }
 
@@ -280,14 +290,16 @@ class Claims {
     }
   }
 
-  /** All names of the repository that somebody holds or waits for. */
+  /** The names of the repository that somebody holds or waits for; of a server, enough to fill an answer. */
   async #states(client: Client): Promise<NameState[]> {
     const repository = this.#repository;
     const prefix = lockOfPath(repository, repository.root);
     const isOurs = (name: string) =>
       name === prefix || name.startsWith(`${prefix}/`) || name.startsWith(`${prefix}:`);
     const names = new Set<string>();
-    for await (const { name } of client.list({ prefix })) names.add(name);
+    for await (const { name } of client.list({ prefix })) {
+      if (isOurs(name) && names.add(name).size > LINES_MAX) break;
+    }
     for (const name of locksWithFiles(repository)) names.add(name);
     const found = await Promise.all([...names].filter(isOurs).sort().map((name) => holdersOf(client, name)));
     return found.map(({ report: { outsideHolder, ...state } }) => {
@@ -301,7 +313,7 @@ class Claims {
     if (blockedBy.length === 0) {
       // Its daemon had not said yet whose it is.
       const found = await Promise.all(this.#locksOf(wish).map((lock) => holdersOf(client, lock, true)));
-      blockedBy = found.flatMap(({ holders }) => holders);
+      blockedBy = found.flatMap(({ holders }) => holders).slice(0, BLOCKED_BY_MAX);
     }
     const holders = blockedBy.map((party) => {
       const what = party.path === undefined ? "" : `${this.#describe([party.path])}: `;
@@ -327,14 +339,11 @@ class Claims {
       : who(party);
   }
 
-  #note(news: string): void {
-    this.#news.push(news);
-    this.#tell(news);
-  }
-
   /** An answer, after what happened to claims since the last one. */
   #withNews(text: string): string {
-    return [...this.#news.splice(0), text].join("\n");
+    const lines = [...this.#news.values(), text];
+    this.#news.clear();
+    return lines.join("\n");
   }
 }
 

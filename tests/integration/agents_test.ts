@@ -1,7 +1,8 @@
 // Coding agents that work on one repository: `distrilock mcp` and `distrilock guard`, by the official client
 // of the Model Context Protocol. Each agent is a process of its own.
-import { deepEqual, equal, match, ok } from "node:assert/strict";
+import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
+import { connect } from "../../mod.ts";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { BOUND } from "../support/tools.ts";
 
@@ -195,6 +196,24 @@ Deno.test("agents see the claims of a repository whose name is no lock name", as
   match(await one.ask("claim", { paths: ["src/db"], names: ["release"], reason: "work" }), /is yours/);
   match(await one.ask("claims"), /^src\/db: you, .*\nrelease: you, .*$/);
   match(await other.ask("claims"), /^src\/db: first@.*\nrelease: first@.*$/);
+});
+
+Deno.test("an agent's answers stay short, however often others wait and however much they hold", async () => {
+  using repository = newRepository();
+  using locks = temporaryDirectory();
+  await using daemon = await startDaemon(locks.path);
+  await using agent = (await Agent.start("first", repository.path, `--server=${daemon.url}`)).agent;
+  await using client = await connect(daemon.url, { name: "busy" });
+  match(await agent.ask("claim", { paths: ["a"], reason: "work" }), /is yours/);
+  for (let count = 1; count <= 20; count++) {
+    await rejects(client.acquire("shop/a", { wait: 1, reason: `try ${count}` }), { code: "TIMEOUT" });
+  }
+  match(await agent.ask("claims"), /^busy.* waits for a \(try 20\): release it .*\na: you, .*$/);
+
+  const hold = (name: string) => client.acquire(`shop/${name}`, { mode: "PR" });
+  await Promise.all(Array.from({ length: 150 }, (_, index) => [hold("b"), hold(`c/${index}`)]).flat());
+  const lines = (await agent.ask("claims")).split("\n");
+  deepEqual([lines.length, lines[9], lines[100]], [101, "b: and 142 more", "and more"]);
 });
 
 Deno.test("[I-1] agents that edit the same files never write one together, and nothing stays claimed", async () => {
