@@ -10,7 +10,8 @@ import { UsageError, type Words } from "../../client/cli/command.ts";
 import { isAtOrAbove } from "../lock/paths.ts";
 import {
   describeLock,
-  holdersOf,
+  type Holders,
+  holdersAround,
   isOwn,
   isThere,
   lockOfPath,
@@ -42,7 +43,8 @@ export async function guard(words: Words): Promise<number> {
         if (words.text("server") === undefined && !isThere(directory)) continue;
         const client = clients.get(root) ?? await openClaims(words, repository, "guard");
         clients.set(root, client);
-        const claim = await readClaim(client, lockOfPath(repository, path));
+        const lock = lockOfPath(repository, path);
+        const claim = readClaim(client, await holdersAround(client, repository, lock));
         refusal ??= claim.refusal;
         isYours ||= claim.isYours;
       }
@@ -60,12 +62,17 @@ export async function guard(words: Words): Promise<number> {
 }
 
 /** Tells who else holds a lock, if anybody does, and whether the one that asks has claimed it. */
-async function readClaim(client: Client, lock: string): Promise<{ refusal?: string; isYours: boolean }> {
-  const { report, holders, isUnknown } = await holdersOf(client, lock);
+function readClaim(
+  client: Client,
+  { report, holders, isUnknown }: Holders,
+): { refusal?: string; isYours: boolean } {
+  const { name: lock } = report;
   const isYours = holders.some(({ mode, path = lock }) => mode === "EX" && isAtOrAbove(path, lock));
   const other = holders.find((holder) => !isOwn(holder));
   if (other) return { refusal: holderText({ ...report, held: [other] }, client.now()), isYours };
-  return isUnknown ? { refusal: holderText(report, client.now()), isYours } : { isYours };
+  return isUnknown
+    ? { refusal: holderText({ ...report, held: [], paths: [] }, client.now()), isYours }
+    : { isYours };
 }
 
 /**

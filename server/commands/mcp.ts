@@ -21,11 +21,14 @@ import { BLOCKED_BY_MAX, NAMES_PER_REQUEST_MAX } from "../../client/protocol/lim
 import type { NameState, Party } from "../../client/protocol/messages.ts";
 import { clientText } from "../../client/protocol/text.ts";
 import { SOFTWARE_VERSION } from "../../client/protocol/version.ts";
+import { distinct } from "../lock/answers.ts";
+import { compatible } from "../lock/mode.ts";
 import { isAtOrAbove, namesOfPaths } from "../lock/paths.ts";
 import {
   agentOwner,
   describeLock,
   findRepository,
+  holdersAround,
   holdersOf,
   lockOfName,
   lockOfPath,
@@ -310,10 +313,16 @@ class Claims {
   async #refusal({ code, blockedBy = [], message }: LockError, wish: Wish): Promise<string> {
     if (!["BUSY", "TIMEOUT", "DEADLOCK"].includes(code)) return `Nothing was claimed. ${message}`;
     const client = await this.#connected();
-    if (blockedBy.length === 0) {
-      // Its daemon had not said yet whose it is.
-      const found = await Promise.all(this.#locksOf(wish).map((lock) => holdersOf(client, lock, true)));
-      blockedBy = found.flatMap(({ holders }) => holders).slice(0, BLOCKED_BY_MAX);
+    if (blockedBy.length === 0 || blockedBy.some(({ daemon }) => daemon !== undefined)) {
+      // Of the holders in other processes a refusal knows few, or none yet.
+      const found = await Promise.all(
+        this.#locksOf(wish).map((lock) => holdersAround(client, this.#repository, lock)),
+      );
+      const holders = found.flatMap(({ holders }) => holders).filter(({ mode }) =>
+        !compatible(mode, wish.mode)
+      );
+      const waiters = blockedBy.filter(({ token }) => token === undefined);
+      blockedBy = distinct([...holders, ...waiters]).slice(0, BLOCKED_BY_MAX);
     }
     const holders = blockedBy.map((party) => {
       const what = party.path === undefined ? "" : `${this.#describe([party.path])}: `;
@@ -326,7 +335,8 @@ class Claims {
       : wish.waitMs === 0
       ? "Work on something else meanwhile, or claim it with wait_seconds."
       : "It is still taken. Work on something else, and try again later.";
-    return `Nothing was claimed: it is taken.\n${holders.join("\n") || "another program has it"}\n${advice}`;
+    const taken = holders.join("\n") || "another program has it, or waits for it";
+    return `Nothing was claimed: it is taken.\n${taken}\n${advice}`;
   }
 
   #describe(names: readonly string[]): string {

@@ -20,7 +20,7 @@ import { LOCK_NAME_BYTES_MAX } from "../../client/protocol/limits.ts";
 import type { NameReport, Party } from "../../client/protocol/messages.ts";
 import { lockNameOf, textOf } from "../../client/protocol/names.ts";
 import { openDirectory } from "../embedded.ts";
-import { isBelow } from "../lock/paths.ts";
+import { isBelow, isRelated } from "../lock/paths.ts";
 import { lockNameOf as lockOfFile } from "../store/directory/lock_files.ts";
 
 /** Options of the commands that work with claims. */
@@ -178,7 +178,7 @@ const GRACE_MS = 30_000;
 const UNKNOWN_MS = 400;
 const LOOK_MS = 50;
 
-/** Who holds a lock, or a path above it or below it. */
+/** Who holds a lock. */
 export interface Holders {
   readonly report: NameReport;
   readonly holders: readonly Party[];
@@ -186,19 +186,33 @@ export interface Holders {
   readonly isUnknown: boolean;
 }
 
-/**
- * Finds out who has a lock. If it was just granted elsewhere, that takes a moment; `isTaken`: it is known
- * that it was.
- */
-export async function holdersOf(client: Client, lock: string, isTaken = false): Promise<Holders> {
+/** Finds out who has a lock. If it was just granted elsewhere, that takes a moment. */
+export async function holdersOf(client: Client, lock: string): Promise<Holders> {
   for (let restMs = UNKNOWN_MS;; restMs -= LOOK_MS) {
     const report = await client.who(lock);
-    const { held, outside, outsideHolder, paths = [] } = report;
-    const holders = [...held, ...(outsideHolder ? [outsideHolder] : []), ...paths];
-    const isUnknown = isTaken ? holders.length === 0 : outside !== null && outsideHolder === undefined;
+    const { held, outside, outsideHolder } = report;
+    const holders = [...held, ...(outsideHolder ? [outsideHolder] : [])];
+    const isUnknown = outside !== null && outsideHolder === undefined;
     if (!isUnknown || restMs <= 0) return { report, holders, isUnknown };
     await new Promise((resolve) => setTimeout(resolve, LOOK_MS));
   }
+}
+
+/**
+ * Does the same, and adds the holders of the paths above the lock and below it.
+ *
+ * Of those in other processes `who` tells one for each directory, which may have left or hide another one. So
+ * each of these paths is asked for by its own name.
+ */
+export async function holdersAround(client: Client, repository: Repository, lock: string): Promise<Holders> {
+  const own = await holdersOf(client, lock);
+  const { paths = [] } = own.report;
+  const here = paths.filter(({ daemon }) => daemon === undefined);
+  const names = new Set(locksWithFiles(repository).filter((name) => isRelated(name, lock)));
+  for (const { daemon, path } of paths) if (daemon !== undefined && path !== undefined) names.add(path);
+  const found = await Promise.all([...names].sort().map((name) => holdersOf(client, name)));
+  const elsewhere = found.flatMap(({ holders }) => holders).filter(({ path }) => path !== undefined);
+  return { ...own, holders: [...own.holders, ...here, ...elsewhere] };
 }
 
 /** Programs that only start others. */

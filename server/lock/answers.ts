@@ -39,7 +39,7 @@ import type {
   SetValue,
 } from "./commands.ts";
 import { compatible, CONFLICTS, MODE_BIT } from "./mode.ts";
-import { isBelow, isRelated, meetingPoints, pathAt } from "./paths.ts";
+import { isBelow, isRelated, meetingPoints, modeAt, pathAt } from "./paths.ts";
 import { named, resourcesOf, slotOf, slotsOf, withoutSlot } from "./slots.ts";
 import {
   Conversion,
@@ -115,11 +115,17 @@ export class Answers {
       return this.refused(session, waiter.id, { code: "STORE_UNAVAILABLE", message });
     }
     if (!isHeld) {
-      const holders = placesOf(waiter).flatMap(({ resource, mode }) => {
-        const holder = this.#world.outsideHolder(resource.name);
-        return holder && (blockedBy.length === 0 || !compatible(holder.mode, mode)) ? [holder] : [];
-      });
-      blockedBy.unshift(...distinct(holders));
+      const conflicting: Party[] = [];
+      const sharing: Party[] = [];
+      for (const { resource: { name }, mode } of placesOf(waiter)) {
+        const holder = this.#world.outsideHolder(name);
+        if (!holder) continue;
+        // Its mode is that of its path. Above it, it has an intention, like the path locks beside it.
+        const held = holder.path ? modeAt({ mode: holder.mode, paths: [holder.path] }, name) : holder.mode;
+        if (!compatible(held, mode)) conflicting.push(holder);
+        else if (!isBelow(name)) sharing.push(holder);
+      }
+      blockedBy.unshift(...distinct(conflicting.length + blockedBy.length > 0 ? conflicting : sharing));
       blockedBy.splice(BLOCKED_BY_MAX);
     }
     const undecided = waiter.state === "admitting" && blockedBy.length === 0;

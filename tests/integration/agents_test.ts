@@ -159,6 +159,41 @@ Deno.test("what an agent cannot have is refused at once, and it hears what to do
   equal((await other.ask("hook", long) as unknown as { code: number }).code, 2);
 });
 
+Deno.test("a refusal names the claims that are in the way, and none that is beside, shared or released", async () => {
+  using repository = newRepository();
+  const start = async (name: string) => (await Agent.start(name, repository.path)).agent;
+  await using one = await start("first");
+  await using two = await start("second");
+  await using asker = await start("third");
+  const claim = (agent: Agent, path: string, access: string) =>
+    agent.ask("claim", { paths: [path], reason: "work", access });
+  const take = async (agent: Agent, path: string, access: string) => {
+    match(await claim(agent, path, access), /is yours/);
+    // Returns when the others can see whose it is.
+    match(await asker.ask("claims"), new RegExp(`^${path}: `, "m"));
+  };
+  const named = async (path: string, access: string) =>
+    (await claim(asker, path, access)).match(/^\S+: \w+(?=@)/gm);
+  const hook = async (path: string) =>
+    await asker.ask("hook", path) as unknown as { code: number; text: string };
+  await take(one, "README.md", "write");
+  await take(one, "src/db", "write");
+  deepEqual(await named("src/db/user.ts", "write"), ["src/db: first"]);
+  await take(two, "src/a.ts", "read");
+  deepEqual(await named("src", "read"), ["src/db: first"]);
+  await two.ask("release");
+  deepEqual(await named("src", "write"), ["src/db: first"]);
+  match((await hook("src")).text, /held by first@/);
+
+  await take(two, "lib", "read");
+  await take(one, "lib/a.ts", "read");
+  match((await hook("lib/b.ts")).text, /held by second@/);
+  await two.ask("release");
+  await take(two, "lib", "read");
+  await two.ask("release");
+  deepEqual(await hook("lib/b.ts"), { code: 0, text: "" });
+});
+
 Deno.test("guard knows an agent's own claim, however long its path and its reason are", async () => {
   using repository = newRepository();
   await using one = (await Agent.start("first", repository.path)).agent;

@@ -72,6 +72,20 @@ Deno.test("[I-1] openDirectory and a daemon on the same directory exclude each o
   await (await locks.acquire("a", { wait: 5_000 })).release();
 });
 
+Deno.test("[P-26] a refusal does not name a path lock of another process that is only beside the path", async () => {
+  using directory = temporaryDirectory();
+  await using one = await openDirectory(directory.path);
+  await using other = await openDirectory(directory.path);
+  for (const path of ["repo/README.md", "repo/src"]) {
+    await one.acquire(path, { tree: true });
+    await eventually("the holder is known", async () => (await other.who(path)).outsideHolder !== undefined);
+  }
+  await rejects(other.acquire("repo/src/a.ts", { tree: true, wait: 0 }), ({ blockedBy }: LockError) => {
+    deepEqual(blockedBy.map(({ path }) => path), ["repo/src"]);
+    return true;
+  });
+});
+
 Deno.test("[I-14] locks of openDirectory end with its process", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
