@@ -5,9 +5,9 @@
  *
  * Two more numbers keep `top` safe when the page cache is lost. `limit` is written with fsync before `top`
  * may exceed it. The `floor` is where tokens begin after each start of the directory. A daemon that starts
- * while no other one is alive sets it to the limit, or to a number from the wall clock if greater. So even a
- * directory that was wiped, or restored from an old copy, continues above its old tokens. A record below the
- * floor is ignored.
+ * while no other one is alive sets it to the limit, or to a number from the wall clock if greater. So a
+ * directory that was wiped, or restored from an old copy, continues above its old tokens, unless these were
+ * ahead of the clock: each such start skips up to {@link LIMIT_STEP}. A record below the floor is ignored.
  *
  * Bytes locked in `.distrilock/ledger`: 0 during each transaction, 1 while starting, 2 read-locked by every
  * living daemon, write-locked by one that has the directory to itself (`--sole`). From 16 on each daemon
