@@ -206,7 +206,7 @@ const SCANNED_PER_LOOK = 20_000;
 const UNANSWERED_MAX = 40_000;
 /** A try with this many keys in its way is costly: etcd reads 400 of them in a millisecond. */
 const CROWD_MIN = 250;
-/** Acquires and converts of one account at one name that etcd is asked at once. */
+/** Transactions of one account that compare the keys of a name at once, if they compare no other name. */
 const LANES = 16;
 /** Names of sessions from other daemons that are restored before the sockets have a turn. */
 const RESTORED_PER_LOOK = 1_000;
@@ -357,28 +357,39 @@ export class EtcdStore implements Store {
   }
 
   /**
-   * Runs a transaction of a request that compares the keys of some names, when few others of its account do
-   * so there; costly ones one at a time. etcd works on one after the other, and reads all keys of a name,
-   * also those that were deleted since its last compaction: so any of them may take long.
+   * Runs a transaction that compares the keys of some names, when few others of its account do so there;
+   * costly ones one at a time. etcd works on one after the other, and reads all keys of a name, also those
+   * that were deleted since its last compaction: so any of them may take long. `run` must wait for nothing
+   * but etcd. `request`: it waits no longer when that ends.
    */
-  async #inLane<T>(
-    request: LocalRequest,
-    { names, isCostly }: { readonly names: readonly string[]; readonly isCostly: boolean },
-    run: () => Promise<T>,
-  ): Promise<T> {
-    const [lane, { account }] = [this.#nextLane++ % LANES, request.session];
-    const keys = names.map((name) => `${lane}\0${name}\0${account}`);
-    const entry = { names: isCostly ? [...keys, account] : keys, mode: "EX" } as const;
-    const turn = this.#lanes.enter(entry);
+  async #inLane<T>(lane: Sending, run: () => Promise<T>, request?: LocalRequest): Promise<T> {
+    const turn = this.#lanes.enter(lane);
     if (turn) {
-      request.inLane = entry;
+      if (request) request.inLane = lane;
       await turn;
-      request.inLane = undefined;
+      if (request) request.inLane = undefined;
     }
     try {
       return await run();
     } finally {
-      this.#lanes.leave(entry);
+      this.#lanes.leave(lane);
+    }
+  }
+
+  /**
+   * Chooses a lane of an account at some names, a free one if there is one. The more names a transaction
+   * compares (`count`), the fewer lanes it may use.
+   */
+  #laneAt(
+    names: readonly string[],
+    { account }: EtcdSession,
+    { count = names.length, isCostly = false } = {},
+  ): Sending {
+    const [first, lanes] = [this.#nextLane++, Math.ceil(LANES / Math.max(1, count))];
+    for (let tried = 0;; tried++) {
+      const keys = names.map((name) => `${(first + tried) % lanes}\0${name}\0${account}`);
+      if (tried < lanes && !this.#lanes.isFree(keys)) continue;
+      return { names: isCostly ? [...keys, account] : keys, mode: "EX" };
     }
   }
 
@@ -471,7 +482,8 @@ export class EtcdStore implements Store {
         return this.#transactions.acquire(guard, request, { taken, ...values, isTry, isRepeated, onlyWaits });
       };
       const decide = () => this.#sessions.decide(session, build, { fences: true, isNew });
-      const outcome = await this.#inLane(request, { names, isCostly: this.#isCostly(wanted) }, decide);
+      const lane = this.#laneAt(names, session, { count: taken.length, isCostly: this.#isCostly(wanted) });
+      const outcome = await this.#inLane(lane, decide, request);
       if (isUnsure) return session.epoch;
       if (!outcome || request.state === "ended") return undefined;
       const { succeeded, answers, revision } = outcome;
@@ -766,7 +778,8 @@ export class EtcdStore implements Store {
 
   /**
    * Deletes the keys of a lock in its present mode, with its conversion, and grants waiting requests. A note
-   * says why, unless its holder releases it.
+   * says why, unless its holder releases it. It never waits for a lane: if none is free, it leaves the grants
+   * to {@link #promoteAt}.
    */
   async #deleteLock(lock: LocalRequest, note?: NoteValue): Promise<void> {
     const { openValue, place, conversion, session } = lock;
@@ -774,6 +787,15 @@ export class EtcdStore implements Store {
     for (let attempt = 0, isFull = false;; attempt++) {
       // The mirror may report a conversion meanwhile, which changes the mode.
       let { mode } = lock;
+      let lane: Sending | undefined;
+      const promotionsInLane = () => {
+        if (lane) this.#lanes.leave(lane);
+        const promotions = this.#promotionsAfter(lock);
+        lane = this.#laneAt([...new Set(promotions.flatMap(({ names }) => names))], session);
+        if (!this.#lanes.isFree(lane.names)) return [];
+        this.#lanes.join(lane);
+        return promotions;
+      };
       try {
         const outcome = await this.#sessions.decide(session, (guard) => {
           mode = lock.mode;
@@ -781,11 +803,11 @@ export class EtcdStore implements Store {
             // A full database refuses puts, but not the deletes that free a lock.
             ...isFull
               ? { promotions: [], block: undefined, note: undefined }
-              : { promotions: this.#promotionsAfter(lock), block, note },
+              : { promotions: promotionsInLane(), block, note },
             conversion,
             moment: this.#moment,
           });
-        });
+        }).finally(() => lane && this.#lanes.leave(lane));
         const alone = outcome?.answers[1]?.branch;
         if (!outcome || outcome.succeeded || alone?.succeeded) return;
         const converted = alone?.answers[0]?.entries[0];
@@ -955,8 +977,8 @@ export class EtcdStore implements Store {
       this.#setDue(begun, reply.dueMs);
       // A weaker mode is given without a comparison.
       const names = covers(lock.mode, mode) ? [] : lock.names;
-      const isCostly = this.#meetsCrowd({ names, mode });
-      await this.#inLane(lock, { names, isCostly }, () => this.#convert(begun));
+      const lane = this.#laneAt(names, session, { isCostly: this.#meetsCrowd({ names, mode }) });
+      await this.#inLane(lane, () => this.#convert(begun), lock);
       if (reply.isGiven) await this.#takeConversionBack(begun);
     }, { isOrdered: true, waitMs, isConvert: true, needsMode: true });
   }
@@ -2160,13 +2182,15 @@ export class EtcdStore implements Store {
   async #promote(promotion: Promotion, session: EtcdSession): Promise<boolean> {
     this.#promotions.add(session.account, 1);
     try {
-      const outcome = await this.#sessions.decide(session, (guard) => {
+      const build = (guard: Guard) => {
         const { converts, key } = promotion;
         const lock = converts && session.requests.get(splitId(key).request);
         // Renewals may follow each other faster than the mirror hears of them.
         const present = lock && { ...this.#present(lock), converts: { ...converts, modified: undefined } };
         return this.#transactions.promote(guard, { ...promotion, ...present }, this.#moment);
-      });
+      };
+      const lane = this.#laneAt(promotion.names, session);
+      const outcome = await this.#inLane(lane, () => this.#sessions.decide(session, build));
       // Until the mirror has the change, the wait is still the first one there.
       if (outcome?.succeeded) await this.reached(outcome.revision);
       return outcome?.succeeded ?? true;

@@ -338,6 +338,11 @@ export class SendOrder {
     });
   }
 
+  /** Whether no transaction is sent or waits at any of these names. */
+  isFree(names: readonly string[]): boolean {
+    return !names.some((name) => this.#queues.has(name));
+  }
+
   /** Adds a transaction that does not wait itself, but for which later acquires have to wait. */
   join(sending: Sending): void {
     this.#count++;

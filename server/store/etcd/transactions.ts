@@ -173,8 +173,10 @@ export class Transactions {
       then: leave,
       otherwise: conversion ? [get(this.#layout.request("h", name, conversion.mode, lock.key))] : [],
     };
+    // Waits for the same name have the same ranges, and etcd would read each of them again.
+    const free = promotions.flatMap((promotion) => this.#canGrant(promotion, holds));
     return {
-      when: [...own, ...promotions.flatMap((promotion) => this.#canGrant(promotion, holds))],
+      when: [...own, ...new Map(free.map((each) => [JSON.stringify(each), each])).values()],
       then: [...leave, ...promotions.flatMap((promotion) => this.#grant(promotion, moment))],
       otherwise: [get(this.#layout.session(guard.session)), { do: "try", txn: alone }],
     };

@@ -1088,6 +1088,62 @@ for (
   });
 }
 
+/** Returns a stage whose etcd counts how often it has to read the locks of `x` at once, at most. */
+function stageThatCountsReads() {
+  const reads = { now: 0, most: 0, answered: Promise.resolve() };
+  const quick = new FakeEtcd().calls();
+  const transact: typeof quick.transact = async (transaction) => {
+    const count = transaction.when.filter(({ key, end }) => end && key.includes("/h/x\0")).length;
+    reads.most = Math.max(reads.most, reads.now += count);
+    if (count > 0) await reads.answered;
+    return await quick.transact(transaction).finally(() => reads.now -= count);
+  };
+  const stage = new EtcdStage({ calls: () => ({ ...quick, transact }), daemons: 1 });
+  /** Keeps such transactions from etcd until the returned function is called. */
+  const holdUp = () => {
+    const { promise, resolve } = Promise.withResolvers<void>();
+    Object.assign(reads, { most: 0, answered: promise });
+    return resolve;
+  };
+  return { stage, reads, holdUp };
+}
+
+const EIGHT = ["x", ..."bcdefgh"];
+
+for (
+  const [what, blockers, names, atOnce] of [
+    ["waits for two names", 1, () => ["a0", "x"], 8],
+    ["waits for many names", 1, () => ["a0", ...EIGHT], 2],
+    ["waits that each have their own blocker", 30, (index: number) => [`a${index}`, ...EIGHT], 2],
+    ["acquires of many names", 0, () => EIGHT, 2],
+  ] as const
+) {
+  Deno.test(`[P-86] EtcdStore grants a client's ${what}: etcd reads a name for ${atOnce} at a time`, async () => {
+    const { stage, reads, holdUp } = stageThatCountsReads();
+    await using _ = stage;
+    const [store, session] = [stage.stores[0]!, "a" as SessionId];
+    const ask = (request: number, names: readonly string[], mode: "EX" | "PR") =>
+      store.acquire({ session, request, names, mode, waitMs: Infinity }, 0);
+    store.openSession(session, undefined, 0);
+    for (let index = 0; index < blockers; index++) ask(1 + index, [`a${index}`], "EX");
+    await stage.settle();
+    let answer = blockers === 0 ? holdUp() : undefined;
+    for (let index = 0; index < 30; index++) ask(100 + index, names(index), "PR");
+    if (!answer) await stage.settle();
+    answer ??= holdUp();
+    for (let lock = 1; lock <= blockers; lock++) store.release({ session, request: 200 + lock, lock });
+    for (let pause = 0; pause < 3; pause++) await breathe();
+    // No release waits for a lane.
+    const released = stage.effects.filter(({ type }) => type === "released").length;
+    // Those that follow the first grants are counted, too.
+    answer();
+    reads.answered = breathe();
+    await stage.settle();
+    deepEqual([reads.most, store.lockCount, store.waiterCount], [atOnce, 30, 0]);
+    equal(released, Math.max(0, blockers - atOnce));
+  });
+}
+
 Deno.test("[P-86] EtcdStore lets no other client wait behind the tries of one at a crowd", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
   const { store, session } = askMany(stage, Array(300).fill({ names: ["x"], mode: "PR", waitMs: 0 }));
