@@ -410,8 +410,9 @@ export class NfsClaims implements Arbiter {
     const claim = this.#known.get(name);
     if (claim === undefined) return false;
     if (claim.heapIndex !== -1 && covers(mode, claim.awaitedMode)) return true;
-    const own = this.#attempts.get(request);
-    if (own) return request.state === "waiting";
+    // The table would take a waiter for one name for blocked by another host, and poll for it.
+    if (request.wanted.names.length === 1) return false;
+    if (this.#attempts.has(request)) return request.state === "waiting";
     return claim.attempts?.keys().some((kept) => !compatible(kept, mode)) ?? false;
   }
 
