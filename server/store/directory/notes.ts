@@ -224,8 +224,8 @@ export class WaitNotes {
     { mode, covered, competes, now }: { mode: Mode; covered: boolean; competes: boolean; now: number },
   ): boolean {
     // A daemon that waits itself competes with the other waiting ones, once they have had time for a try.
-    const isEqual = competes || (file.awaiting && now >= file.leaveUntilMs);
-    if (covered ? now - file.claimedMs < this.#turns.turnMs : isEqual) return false;
+    const isWaiter = competes || (file.awaiting && now >= file.leaveUntilMs);
+    if (covered ? now - file.claimedMs < this.#turns.turnMs : isWaiter) return false;
     if (covered && !compatible(file.yieldsTo, mode)) return true;
     const awaited = this.awaited(file, lines, now);
     if (awaited === undefined || compatible(awaited, mode)) return false;
