@@ -24,6 +24,7 @@ import {
 } from "../../client/protocol/limits.ts";
 import { textFault } from "../../client/protocol/text.ts";
 import { joinText, joinWithin, type Parts, readVectors } from "./vectors.ts";
+import { ANY_TEXT } from "../support/any_text.ts";
 
 interface GoodVector {
   readonly rules: readonly string[];
@@ -295,7 +296,7 @@ Deno.test("[P-8] decodeRequest echoes every id that it could read, whatever the 
 });
 
 Deno.test("[P-5] decodeRequest refuses every text that JSON.parse refuses, and throws on none", () => {
-  fc.assert(fc.property(fc.oneof(fc.string({ unit: "binary" }), fc.json()), (frame) => {
+  fc.assert(fc.property(fc.oneof(ANY_TEXT, fc.json()), (frame) => {
     const result = decodeRequest(frame);
     if ("fault" in result) equal(result.id, null);
     decodeServerMessage(frame);

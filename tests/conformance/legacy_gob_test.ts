@@ -1,13 +1,11 @@
 // The gob of the original distrilock (docs/dialects.md section 2): vectors that Go wrote, and connections.
 import { deepEqual, equal } from "node:assert/strict";
-import { fileURLToPath } from "node:url";
 import { Libc } from "../../ffi/libc.ts";
 import { GobAnswers, GobRequests } from "../../server/dialect/legacy.ts";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";
 import { OPCODE, RawWebSocket, webSocketBytes } from "../support/raw_web_socket.ts";
 import { writeAccessKeys } from "../support/access_keys.ts";
-import { runTool } from "../support/tools.ts";
 import { joinBytes, readVectors } from "./vectors.ts";
 
 interface GobVector {
@@ -264,33 +262,5 @@ Deno.test("[L-16] the kernel asks after silent peers within half a minute, and g
     const seconds = await eventually("all is acknowledged", () => secondsToKeepAlive(port));
     equal(seconds <= 30, true, `${port}: ${seconds}`);
     deepEqual(userTimeouts(port), [60_000, 60_000]);
-  }
-});
-
-Deno.test("[L-13] a program written in Go has its locks, and loses them with its connection", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
-  const program = fileURLToPath(new URL("../support/gob_client.go", import.meta.url));
-  const asked = ["1 a", "2 a", "2 a", "2 b", "1 a", "4 a", "3 a", "3 a", "2 a/b", "9 a"];
-  for (let round = 0; round < 2; round++) {
-    const run = await runTool("go", [
-      "run",
-      program,
-      `127.0.0.1:${daemon.tcpPort}`,
-      ...asked.flatMap((words) => words.split(" ")),
-    ]);
-    if (!run) return;
-    deepEqual(run.text.trimEnd().split("\n"), [
-      "1 a 2  false",
-      "2 a 2  true",
-      "2 a 2 no-op true",
-      "2 b 2  true",
-      "1 a 2  true",
-      "4 a 2  true",
-      "3 a 2  false",
-      "3 a 1 lock not found false",
-      "2 a/b 3 invalid lock name false",
-      "9 a 3 unknown command false",
-    ]);
   }
 });

@@ -6,6 +6,7 @@ import { eventually, within } from "../support/eventually.ts";
 import { input, overTcp, readToEnd } from "../support/hostile_input.ts";
 import { randomFrom } from "../support/random.ts";
 import { OPCODE, RawWebSocket, webSocketBytes, type WebSocketFrame } from "../support/raw_web_socket.ts";
+import { runsOf, sampleOf } from "../support/short_run.ts";
 
 const ENCODER = new TextEncoder();
 const HELLO = '{"id":1,"op":"hello","version":1}\n';
@@ -17,7 +18,7 @@ function answersOf(text: string): { id: number | null; error?: { code: string; m
 
 input("random bytes do no harm, on TCP, HTTP and WebSocket", async (daemon) => {
   const random = randomFrom(SEED);
-  for (let round = 0; round < 60; round++) {
+  for (let round = 0; round < runsOf(60); round++) {
     const bytes = Uint8Array.from({ length: 1 + random(3_000) }, () => random(256));
     const opening = [new Uint8Array(0), ENCODER.encode("{"), ENCODER.encode(HELLO)][round % 3]!;
     const text = await overTcp(daemon, [opening, bytes]);
@@ -69,7 +70,7 @@ input("mutations of valid frames are answered or refused, one by one", async (da
     const at = random(frame.length);
     return frame.slice(0, at) + pieces[random(pieces.length)] + frame.slice(at + random(4));
   };
-  for (let round = 0; round < 40; round++) {
+  for (let round = 0; round < runsOf(40); round++) {
     const frames = Array.from({ length: 25 }, () => mutate(VALID[random(VALID.length)]!)).filter((frame) =>
       frame !== ""
     );
@@ -116,7 +117,7 @@ input("[P-7] the answers are the same however a stream is cut into packets", asy
   match(whole[3]!, /ä€😀/);
   const cuts = stream.keys().map((at) => [stream.subarray(0, at), stream.subarray(at)]);
   const singly = Array.from(stream, (byte) => Uint8Array.of(byte));
-  for (const parts of [singly, ...cuts]) {
+  for (const parts of sampleOf([singly, ...cuts])) {
     deepEqual(comparable(await overTcp(daemon, parts)), whole);
     await eventually("the lock is free again", async () => {
       await using watcher = await connect(daemon.url);

@@ -7,6 +7,7 @@ import type { SessionId } from "../../server/store/store.ts";
 import { COMPATIBLE_MODES } from "../support/compatible_modes.ts";
 import { oneOf, randomFrom } from "../support/random.ts";
 import { STAGES, type StoreStage } from "../support/store_stage.ts";
+import { runsOf } from "../support/short_run.ts";
 
 interface Wish {
   readonly path: string;
@@ -76,7 +77,7 @@ for (const [title, open] of Object.entries(STAGES)) {
   });
 
   Deno.test(`[P-103] [I-1] [I-15] random path locks keep each other out, and all are granted, on ${title}`, async () => {
-    for (let seed = 1; seed <= 8; seed++) await playHistory(open, seed);
+    for (let seed = 1; seed <= runsOf(8); seed++) await playHistory(open, seed);
   });
 }
 

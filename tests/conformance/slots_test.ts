@@ -6,6 +6,7 @@ import type { Effect, SessionId } from "../../server/store/store.ts";
 import { COMPATIBLE_MODES } from "../support/compatible_modes.ts";
 import { oneOf, randomFrom } from "../support/random.ts";
 import { STAGES, type StoreStage } from "../support/store_stage.ts";
+import { runsOf } from "../support/short_run.ts";
 
 interface Wish {
   readonly names: readonly string[];
@@ -183,7 +184,7 @@ for (const [title, open] of Object.entries(STAGES)) {
   });
 
   Deno.test(`[P-104] [P-105] [I-1] [I-15] random requests get what they want in the end, on ${title}`, async () => {
-    for (let seed = 1; seed <= 12; seed++) await playHistory(open, seed);
+    for (let seed = 1; seed <= runsOf(12); seed++) await playHistory(open, seed);
   });
 }
 

@@ -7,6 +7,7 @@ import { FakeEtcd } from "../support/fake_etcd.ts";
 import { input, overTcp } from "../support/hostile_input.ts";
 import { randomFrom } from "../support/random.ts";
 import { LinePeer, testScenarios } from "./scenario.ts";
+import { runsOf } from "../support/short_run.ts";
 
 testScenarios("text_lines.json");
 
@@ -97,7 +98,7 @@ input("[T-3] mutations of text lines are answered, or end the connection in one 
     const at = random(line.length);
     return line.slice(0, at) + pieces[random(pieces.length)] + line.slice(at + random(4));
   };
-  for (let round = 0; round < 200; round++) {
+  for (let round = 0; round < runsOf(200); round++) {
     const lines = Array.from({ length: 5 }, () => {
       const line = LINES[random(LINES.length)]!;
       return random(2) ? line : mutate(line);

@@ -1,6 +1,7 @@
 // Clients of GoDistLock, DoubleDutch and the original distrilock side by side, as they loop: each tries until
 // it has the lock, gives it back, and connects again when it is cut off.
-import { equal } from "node:assert/strict";
+import { deepEqual, equal } from "node:assert/strict";
+import { fileURLToPath } from "node:url";
 import { joinBytes, readVectors } from "../conformance/vectors.ts";
 import { LinePeer } from "../conformance/scenario.ts";
 import { GobAnswers } from "../../server/dialect/legacy.ts";
@@ -8,6 +9,7 @@ import { type Place, startDaemonProcess, temporaryDirectory } from "../support/d
 import { eventually } from "../support/eventually.ts";
 import { RawWebSocket } from "../support/raw_web_socket.ts";
 import { RestPeer } from "../support/rest_peer.ts";
+import { runTool } from "../support/tools.ts";
 
 const TURNS = 5;
 
@@ -100,5 +102,33 @@ Deno.test("[T-1] [L-13] [D-1] old clients of all kinds have one lock in turn, al
     await playAll(daemon);
     equal(turns, life * clients.length * TURNS);
     daemon.kill("SIGKILL");
+  }
+});
+
+Deno.test("[L-13] a program written in Go has its locks, and loses them with its connection", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path);
+  const program = fileURLToPath(new URL("../support/gob_client.go", import.meta.url));
+  const asked = ["1 a", "2 a", "2 a", "2 b", "1 a", "4 a", "3 a", "3 a", "2 a/b", "9 a"];
+  for (let round = 0; round < 2; round++) {
+    const run = await runTool("go", [
+      "run",
+      program,
+      `127.0.0.1:${daemon.tcpPort}`,
+      ...asked.flatMap((words) => words.split(" ")),
+    ]);
+    if (!run) return;
+    deepEqual(run.text.trimEnd().split("\n"), [
+      "1 a 2  false",
+      "2 a 2  true",
+      "2 a 2 no-op true",
+      "2 b 2  true",
+      "1 a 2  true",
+      "4 a 2  true",
+      "3 a 2  false",
+      "3 a 1 lock not found false",
+      "2 a/b 3 invalid lock name false",
+      "9 a 3 unknown command false",
+    ]);
   }
 });

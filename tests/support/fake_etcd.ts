@@ -43,7 +43,10 @@ interface Watcher {
 /** The cluster itself. */
 export class FakeEtcd {
   revision = 1;
-  readonly entries = new Map<string, Entry>();
+  readonly #entries = new Map<string, Entry>();
+  readonly entries: ReadonlyMap<string, Entry> = this.#entries;
+  /** The keys of the entries, in order. */
+  readonly #keys: string[] = [];
   readonly leases = new Map<number, number>();
   /** Decides what becomes of the next transactions. */
   fate: (transaction: Transaction) => Fate = () => "fine";
@@ -143,7 +146,7 @@ export class FakeEtcd {
     if (!this.leases.delete(lease)) return;
     const revision = this.revision + 1;
     const keys = [...this.entries.values()].filter((entry) => entry.lease === lease).map(({ key }) => key);
-    for (const key of keys) this.entries.delete(key);
+    for (const key of keys) this.#delete(key);
     if (keys.length > 0) this.#commit(keys.map((deleted) => ({ deleted, revision })));
   }
 
@@ -167,7 +170,7 @@ export class FakeEtcd {
 
   /** The keys below a prefix. */
   keys(prefix = ""): string[] {
-    return [...this.entries.keys()].filter((key) => key.startsWith(prefix)).sort();
+    return this.#keys.filter((key) => key.startsWith(prefix));
   }
 
   async #answer(): Promise<void> {
@@ -189,7 +192,8 @@ export class FakeEtcd {
         const known = this.entries.get(key);
         const entry = { key, value, created: known?.created ?? next, modified: next, lease };
         if (changes.some((change) => keyOf(change) === key)) throw new Error(`duplicate key ${key}`);
-        this.entries.set(key, entry);
+        if (!known) this.#keys.splice(this.#placeOf(key), 0, key);
+        this.#entries.set(key, entry);
         changes.push({ put: entry });
         return { entries: [], changed: true };
       }
@@ -197,7 +201,7 @@ export class FakeEtcd {
         const found = this.#range(operation.key, operation.end);
         for (const { key } of found) {
           if (changes.some((change) => keyOf(change) === key)) throw new Error(`duplicate key ${key}`);
-          this.entries.delete(key);
+          this.#delete(key);
           changes.push({ deleted: key, revision: next });
         }
         return { entries: [], changed: found.length > 0 };
@@ -217,9 +221,23 @@ export class FakeEtcd {
 
   #range(key: string, end: string | undefined): Entry[] {
     if (end === undefined) return [this.entries.get(key)].filter((entry) => entry !== undefined);
-    const found: Entry[] = [];
-    for (const entry of this.entries.values()) if (entry.key >= key && entry.key < end) found.push(entry);
-    return found.sort((one, other) => one.key < other.key ? -1 : 1);
+    return this.#keys.slice(this.#placeOf(key), this.#placeOf(end)).map((one) => this.entries.get(one)!);
+  }
+
+  #delete(key: string): void {
+    this.#keys.splice(this.#placeOf(key), 1);
+    this.#entries.delete(key);
+  }
+
+  /** How many keys come before `key`. */
+  #placeOf(key: string): number {
+    let [low, high] = [0, this.#keys.length];
+    while (low < high) {
+      const middle = (low + high) >> 1;
+      if (this.#keys[middle]! < key) low = middle + 1;
+      else high = middle;
+    }
+    return low;
   }
 
   #list({ key, end, limit }: PageQuery): Page {

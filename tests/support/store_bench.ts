@@ -212,7 +212,7 @@ export class BenchDaemon {
   release(lock: number, session = "s"): void {
     this.store.release({ session: session as SessionId, request: 1_000_000 + lock, lock }, this.#bench.nowMs);
     this.work();
-    equal(this.effects.some((one) => one.type === "released" && one.lock === lock), true);
+    ok(this.effects.findLast((one) => one.type === "released" && one.lock === lock));
   }
 
   /** Asks for several names in EX, or for `take` of them. */

@@ -9,6 +9,7 @@ import {
   Throttle,
   throttledLog,
 } from "../../../../server/base/log.ts";
+import { ANY_TEXT } from "../../../support/any_text.ts";
 
 /** 2025-11-21T11:30:00.123Z */
 const WALL_MS = 1_763_724_600_123;
@@ -90,11 +91,10 @@ Deno.test("createLog keeps a line one line, whatever is in a field", () => {
 });
 
 Deno.test("createLog writes any fields as one line that reads back the same", () => {
-  const texts = fc.string({ unit: "binary" });
   fc.assert(
     fc.property(
-      texts,
-      fc.dictionary(texts, texts, { maxKeys: 5 }),
+      ANY_TEXT,
+      fc.dictionary(ANY_TEXT, ANY_TEXT, { maxKeys: 5 }),
       (event, fields) => {
         const { log, lines } = captured("info");
         log.info(event, { fields });

@@ -14,6 +14,7 @@ import { OPEN_ACCESS } from "../../../../server/session/access.ts";
 import type { Store } from "../../../../server/store/store.ts";
 import { SessionBench } from "../../../support/session_bench.ts";
 import { ScriptedSessions } from "./scripted_sessions.ts";
+import { ANY_TEXT } from "../../../support/any_text.ts";
 
 function begin(): { conversation: TextConversation; script: ScriptedSessions } {
   const script = new ScriptedSessions();
@@ -179,7 +180,7 @@ Deno.test("[T-3] readTextLine refuses every command with a field too many or too
 Deno.test("[T-3] readTextLine answers whatever it is given in one line of printable words", () => {
   const word = fc.oneof(
     fc.constantFrom("ON", "TRY", "REFRESH", "STATS", "a", "100", "1", "", "\x7f", "\x9b2J", "\u2028"),
-    fc.string({ unit: "binary" }),
+    ANY_TEXT,
   );
   fc.assert(fc.property(fc.array(word, { maxLength: 6 }), (words) => {
     const read = readTextLine(words.join(" "));

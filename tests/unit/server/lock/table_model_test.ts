@@ -10,8 +10,9 @@ import { MODES } from "../../../../client/protocol/modes.ts";
 import type { SessionId } from "../../../../server/lock/commands.ts";
 import { friends, type ModelRequest } from "../../../support/lock_model_parts.ts";
 import { LockPair } from "../../../support/lock_pair.ts";
+import { runsOf } from "../../../support/short_run.ts";
 
-const RUNS = 4_000;
+const RUNS = runsOf(4_000);
 const COMMANDS_MAX = 90;
 const SESSIONS = ["a", "b", "c", "d"];
 const LIMITS = { locksPerSessionMax: 9, waitersPerSessionMax: 6, queueLengthMax: 5 };

@@ -19,6 +19,7 @@ import { Libc } from "../../../../ffi/libc.ts";
 import { emptyStatus, LOCK_TO_END, LOCK_UNLOCK, LOCK_WRITE } from "../../../../ffi/file_calls.ts";
 import { temporaryDirectory } from "../../../support/daemon.ts";
 import { NAME_CLASSES_MAX, NameClasses, parseNameClasses } from "../../../../server/observe/name_classes.ts";
+import { runsOf } from "../../../support/short_run.ts";
 
 const JOB = "job/7";
 
@@ -203,7 +204,7 @@ Deno.test("LockTally agrees with the store after whatever sessions do", () => {
         bench.check();
       }
     }),
-    { numRuns: 150 },
+    { numRuns: runsOf(150) },
   );
 });
 

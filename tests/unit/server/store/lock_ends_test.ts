@@ -12,6 +12,7 @@ import type { SessionId, Store } from "../../../../server/store/store.ts";
 import type { Fate } from "../../../support/fake_etcd.ts";
 import { adopt, turnsPass } from "../../../support/stage_steps.ts";
 import { DirectoryStage, FakeEtcdStage, type StoreStage } from "../../../support/store_stage.ts";
+import { sampleOf } from "../../../support/short_run.ts";
 
 const [A, B, Z] = ["a", "b", "z"] as unknown as readonly [SessionId, SessionId, SessionId];
 /** The time to live, or the longest hold, of a lock that is to end by it. */
@@ -191,6 +192,7 @@ async function playAll(
 }
 
 const FATES: readonly Fate[] = ["fine", "answer-lost", "request-lost", "late"];
+const MOMENTS = FATES.flatMap((fate) => [0, 1, 2, 3, 5, 8].map((turns) => ({ fate, turns })));
 
 for (const [what, end] of Object.entries(ETCD_ENDS)) {
   Deno.test(`[P-34] [P-35] [I-15] EtcdStore: a lock is free when ${what}, whatever is asked for it`, async () => {
@@ -213,9 +215,7 @@ for (const [what, end] of Object.entries(ETCD_ENDS)) {
       const left = etcd.keys("t/").filter((key) => /^t\/[hwc]/.test(key) && !/\dz\.\d$/.test(key));
       return [...faults, ...left].map((fault) => `${fate}, ${turns} turns: ${fault}`);
     };
-    await playAll((asked, others) =>
-      FATES.flatMap((fate) => [0, 1, 2, 3, 5, 8].map((turns) => one(asked, others, { fate, turns })))
-    );
+    await playAll((asked, others) => sampleOf(MOMENTS).map((moment) => one(asked, others, moment)));
   });
 }
 

@@ -23,6 +23,7 @@ import { LedgerError } from "../../../../../server/store/directory/ledger.ts";
 import { type Fault, FaultyFiles } from "../../../../support/faulty_files.ts";
 import { friends } from "../../../../support/lock_model_parts.ts";
 import { type BenchDaemon, StoreBench } from "../../../../support/store_bench.ts";
+import { STRIDE } from "../../../../support/short_run.ts";
 
 const ERRORS = ["EINTR", "EAGAIN", "EACCES", "ENOLCK", "EBADF", "EIO", "ENOSPC", "EMFILE"] as const;
 const NAMES = ["x", "y", "z"];
@@ -212,15 +213,18 @@ class Trouble implements Disposable {
   }
 }
 
-/** Makes call after call fail until the scenario ends before the one that would. Answers how many did. */
-function sweep(fault: Fault): number {
-  for (let from = 1;; from++) {
+/**
+ * Makes call after call fail until the scenario ends before the one that would. Answers the number of the
+ * last one that did. In a short run each fault begins at another call, so that together they meet all.
+ */
+function sweep(fault: Fault, offset = 0): number {
+  for (let from = 1 + offset % STRIDE;; from += STRIDE) {
     using trouble = new Trouble();
     trouble.calls.fail({ ...fault, from });
     let at = "starting";
     try {
       const started = trouble.run();
-      if (trouble.calls.failed === 0) return from - 1;
+      if (trouble.calls.failed === 0) return from - STRIDE;
       at = "recovering";
       if (started) trouble.recover();
       else deepEqual(trouble.calls.openDescriptors, []);
@@ -231,10 +235,10 @@ function sweep(fault: Fault): number {
   }
 }
 
-for (const name of ERRORS) {
+for (const [index, name] of ERRORS.entries()) {
   const errno = ERRNO[name satisfies ErrnoName];
   Deno.test(`DirectoryStore survives ${name} of any one file call`, () => {
-    ok(sweep({ errno }) > 100);
+    ok(sweep({ errno }, index) > 100);
   });
 }
 

@@ -21,6 +21,7 @@ import {
   type BenchOptions,
   StoreBench,
 } from "../../../../support/store_bench.ts";
+import { sampleOf } from "../../../../support/short_run.ts";
 
 function journals(bench: StoreBench): string[] {
   return [...Deno.readDirSync(bench.path(PRIVATE_DIRECTORY))].map(({ name }) => name)
@@ -1141,7 +1142,7 @@ for (const [how, setMs] of CLOCKS) {
   onEach(
     `[I-1] [I-12] [I-18] a journal that cannot be ${how} for want of room has what is still held`,
     (saves) => {
-      for (const left of [Infinity, ...Array.from({ length: 50 }, (_, count) => 100 * count)]) {
+      for (const left of [Infinity, ...sampleOf(Array.from({ length: 50 }, (_, count) => 100 * count))]) {
         try {
           playCrowded(saves, left, setMs);
         } catch (cause) {

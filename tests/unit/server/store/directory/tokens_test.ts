@@ -22,6 +22,7 @@ import { nextToken, type TokenRecord } from "../../../../../server/store/directo
 import { DurableFiles, restorePicture, takePicture } from "../../../../support/durable_files.ts";
 import { friends } from "../../../../support/lock_model_parts.ts";
 import { type BenchDaemon, StoreBench } from "../../../../support/store_bench.ts";
+import { IS_SHORT } from "../../../../support/short_run.ts";
 
 const NAMES = ["a", "b", "c/d"];
 const LEDGER = ".distrilock/ledger";
@@ -330,11 +331,11 @@ Deno.test("[P-24] a daemon that joins others goes on with their tokens, whoever 
 });
 
 /**
- * The token rule in every situation: all sequences of up to five grants that the matrix allows, by two
+ * The token rule in every situation: all sequences of up to `GRANTS` grants that the matrix allows, by two
  * daemons whose steps (claim, read, write) interleave in every order, with releases and deaths at every
  * point.
  */
-const GRANTS = 5;
+const GRANTS = IS_SHORT ? 4 : 5;
 
 /**
  * A grant that a daemon is about to make. `above` and `least` are what its token must be, from what was
@@ -461,7 +462,7 @@ Deno.test(`[P-24] nextToken orders all sequences of ${GRANTS} grants by two daem
     }
   }
 
-  ok(seen.size > 400_000, `${seen.size} situations`);
+  ok(seen.size > (IS_SHORT ? 40_000 : 400_000), `${seen.size} situations`);
 });
 
 Deno.test("[P-24] nextToken lets compatible grants share a token only within one class", () => {
