@@ -126,6 +126,7 @@ function isStartError(error: unknown): error is Error {
     AccessKeysFileError,
     UnfitDirectoryError,
     Deno.errors.AddrInUse,
+    Deno.errors.AddrNotAvailable,
     Deno.errors.NotCapable,
   ];
   return kinds.some((kind) => error instanceof kind) || isOfSystem(error);

@@ -19,8 +19,8 @@ import { Shares } from "../base/shares.ts";
 import type { Converse, Dialects } from "../dialect/conversation.ts";
 import { accessOf, type Gate, isAccess } from "../session/access.ts";
 import {
-  addressInUse,
   decrypt,
+  listenError,
   secureContext,
   TLS_HANDSHAKE,
   TLS_REFUSAL,
@@ -156,7 +156,7 @@ export class HttpServer {
     try {
       await promise;
     } catch (error) {
-      throw addressInUse(error, { hostname, port });
+      throw listenError(error, { hostname, port });
     }
     this.#server.off("error", reject);
     this.#server.on("error", (error) => connections.acceptFailed("http", error));

@@ -63,7 +63,7 @@ export class Port {
     try {
       return new Port(Deno.listen({ hostname, port }), context);
     } catch (error) {
-      throw addressInUse(error, { hostname, port });
+      throw listenError(error, { hostname, port });
     }
   }
 
@@ -127,17 +127,17 @@ export function secureContext(credentials: TlsCredentials): SecureContext {
   return createSecureContext(credentials);
 }
 
-/** Returns the error to throw for a failed listen: if the address is in use, it names the address. */
-export function addressInUse(
+/** Returns the error to throw for a failed listen: it names the address, and the flags that choose it. */
+export function listenError(
   error: unknown,
   { hostname, port }: { readonly hostname: string; readonly port: number },
 ): unknown {
-  const isTaken = error instanceof Deno.errors.AddrInUse ||
-    (error instanceof Error && "code" in error && error.code === "EADDRINUSE");
-  if (!isTaken) return error;
+  if (!(error instanceof Error) || error instanceof Deno.errors.NotCapable) return error;
+  const isTaken = error instanceof Deno.errors.AddrInUse || ("code" in error && error.code === "EADDRINUSE");
   const host = hostname.includes(":") ? `[${hostname}]` : hostname;
-  const state = "another program listens there, a daemon perhaps; choose with --address and --http-address";
-  return new Deno.errors.AddrInUse(`Cannot listen on ${host}:${port}: ${state}`, { cause: error });
+  const state = isTaken ? "another program listens there, a daemon perhaps" : error.message;
+  const message = `Cannot listen on ${host}:${port}: ${state}; choose with --address and --http-address`;
+  return new Deno.errors[isTaken ? "AddrInUse" : "AddrNotAvailable"](message, { cause: error });
 }
 
 /**

@@ -522,6 +522,17 @@ Deno.test("a daemon whose port is taken says which one", async () => {
   }
 });
 
+Deno.test("a daemon that cannot have its address says which one, and how to choose another", async () => {
+  using directory = temporaryDirectory();
+  for (const option of ["--address", "--http-address"]) {
+    // An address for documents (RFC 5737).
+    await rejects(
+      () => startDaemon(`${directory.path}/locks`, [option, "192.0.2.1:7", "--insecure"]),
+      { name: "AddrNotAvailable", message: /^Cannot listen on 192\.0\.2\.1:7: .+; choose with --address/ },
+    );
+  }
+});
+
 Deno.test("a daemon makes its directory for its own user alone", async () => {
   using directory = temporaryDirectory();
   await using _daemon = await startDaemon(`${directory.path}/locks`);
