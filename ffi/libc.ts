@@ -342,19 +342,23 @@ export class Libc implements FileCalls, PollCalls, Disposable {
   }
 
   /**
-   * Makes the kernel detect within a minute that the host of a peer is gone, for all future connections at
-   * that port. A peer that reads nothing is given up after `deafMs`; 0: after the kernel's default. The
-   * runtime does not return the descriptor of a listener: it is the first socket with the port. Returns
-   * whether that succeeded.
+   * Makes the kernel send small writes at once, and detect within a minute that the host of a peer is gone;
+   * at a listener, for all future connections. A peer that reads nothing is given up after `deafMs`; 0: after
+   * the kernel's default. The runtime does not return descriptors: the socket is the first with this local
+   * port. Returns whether that succeeded.
    */
-  keepAlive(port: number, deafMs: number): boolean {
+  tuneSocket(port: number, deafMs: number): boolean {
     const address = new Uint8Array(ADDRESS_BYTES);
     const view = new DataView(address.buffer);
-    for (let fd = 0; fd < LISTENER_FD_MAX; fd++) {
+    for (let fd = 0; fd < SOCKET_FD_MAX; fd++) {
       const found = this.#call.getsockname(fd, address, Uint32Array.of(ADDRESS_BYTES));
       if (found === -1 || view.getUint16(2) !== port) continue;
       if (![AF_INET, AF_INET6].includes(view.getUint16(0, true))) continue;
-      const options = [...KEEP_ALIVE, [IPPROTO_TCP, TCP_USER_TIMEOUT, deafMs]] as const;
+      const options = [...KEEP_ALIVE, [IPPROTO_TCP, TCP_NODELAY, 1], [
+        IPPROTO_TCP,
+        TCP_USER_TIMEOUT,
+        deafMs,
+      ]] as const;
       return options.every(([level, option, value]) =>
         this.#call.setsockopt(fd, level, option, Int32Array.of(value), 4) === 0
       );
@@ -700,14 +704,15 @@ const KEEP_ALIVE = [
   [IPPROTO_TCP, 5, 10],
   [IPPROTO_TCP, 6, 3],
 ] as const;
+const TCP_NODELAY = 1;
 /** How long data may stay unacknowledged, in milliseconds: there are no probes meanwhile. */
 const TCP_USER_TIMEOUT = 18;
 const AF_INET = 2;
 const AF_INET6 = 10;
 /** Length of a `sockaddr_in6`. */
 const ADDRESS_BYTES = 28;
-/** Number of descriptors that are searched for a listener: it is opened early. */
-const LISTENER_FD_MAX = 65_536;
+/** Number of descriptors that are searched for a socket: the default of `fs.nr_open`. */
+const SOCKET_FD_MAX = 1_048_576;
 
 const AF_UNIX = 1;
 const SOCK_DGRAM_CLOEXEC = 2 | 0o2000000;

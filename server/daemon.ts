@@ -204,7 +204,7 @@ export class Daemon {
       // Not sooner than by heartbeats: without them a program may stand still for as long as it likes.
       const deafMs = heartbeatMs && Math.max(60_000, SILENT_BEATS_MAX * heartbeatMs);
       for (const address of Object.values(started.addresses)) {
-        if (address) opened.libc.keepAlive(address.port, deafMs);
+        if (address) opened.libc.tuneSocket(address.port, deafMs);
       }
       started.#logReady(config);
       return started;
@@ -594,7 +594,8 @@ export class Ports {
     const { config, limits, log, connections, dialects, gate, answer } = options;
     const { address, httpAddress } = config;
     this.#options = options;
-    const credentials = readTlsFiles(config, log);
+    // It starts all the same: the clock may not be set yet, and a reload can follow.
+    const credentials = readTlsFiles(config, log, (finding) => log.error("tls.out_of_date", { finding }));
     this.speaksTls = credentials !== undefined;
     const pages = new PageGuard({
       origins: config.allowOrigin,
@@ -637,7 +638,9 @@ export class Ports {
    */
   renewCredentials(): void {
     const { config, log } = this.#options;
-    const credentials = readTlsFiles(config, log);
+    const credentials = readTlsFiles(config, log, (finding) => {
+      throw new Error(finding);
+    });
     if (!credentials) return;
     this.#tcp?.renew(credentials);
     this.#http?.renew(credentials);
@@ -685,17 +688,24 @@ export class TlsFilesError extends Error {
 
 /**
  * Reads the TLS files; returns undefined when TLS is off. Throws a {@link TlsFilesError} that says what is
- * wrong with them.
+ * wrong with them. Calls `onOutOfDate` for a certificate that has expired, or is not valid yet.
  */
 export function readTlsFiles(
   { tlsCert, tlsKey }: Pick<Config, "tlsCert" | "tlsKey">,
   log: Log,
+  onOutOfDate: (finding: string) => void,
 ): TlsCredentials | undefined {
   if (tlsCert === null || tlsKey === null) return undefined;
   try {
     const credentials = { cert: Deno.readTextFileSync(tlsCert), key: Deno.readTextFileSync(tlsKey) };
-    const { subject, validTo } = new X509Certificate(credentials.cert);
+    // The key may come first in the same file.
+    const begin = credentials.cert.indexOf("-----BEGIN CERTIFICATE-----");
+    if (begin < 0) throw new Error("the first has no certificate in PEM");
+    const { subject, validFrom, validTo } = new X509Certificate(credentials.cert.slice(begin));
     checkCredentials(credentials);
+    if (Date.now() < Date.parse(validFrom) || Date.now() > Date.parse(validTo)) {
+      onOutOfDate(`the certificate is valid only from ${validFrom} to ${validTo}`);
+    }
     log.info("tls.loaded", { certificate: tlsCert, subject, validTo });
     return credentials;
   } catch (error) {

@@ -1,12 +1,14 @@
 /**
- * TCP and TLS: one message per line (`docs/protocol.md` [P-1]). The only file of the library that needs
- * Node's API. It is loaded when a `distrilock://` or `distrilocks://` address is used, so never in browsers.
+ * TCP and TLS: one message per line (`docs/protocol.md` [P-1]). It needs Node's API, and is loaded only
+ * when a `distrilock://` or `distrilocks://` address is used, so never in browsers.
  *
  * @module
  */
 import { connect, isIP, type Socket } from "node:net";
+import type { Duplex } from "node:stream";
 import { connect as connectTls } from "node:tls";
 import { LineFrames } from "../protocol/frames.ts";
+import { DenoTlsStream } from "./deno_tls.ts";
 import { type OpenTransport, type Transport, type TransportEvents, unsupported } from "./transport.ts";
 
 /** Time limit for the server to close its side after the client closed its own, in milliseconds. */
@@ -21,7 +23,10 @@ const ANSWER_BYTES_MAX = 64 * 2 ** 20;
 const SOCKET_OPTIONS = { noDelay: true, keepAlive: true, keepAliveInitialDelay: KEEP_ALIVE_MS } as const;
 
 export interface SocketOptions {
-  /** Certificates (PEM) of the authorities to trust over TLS. Default: those that the runtime trusts. */
+  /**
+   * Certificates (PEM) of the authorities to trust over TLS. Default: those that the runtime trusts. Deno
+   * trusts both.
+   */
   readonly ca?: string | undefined;
   /** True: an open socket does not keep the process alive. */
   readonly unref?: boolean | undefined;
@@ -35,27 +40,39 @@ export interface SocketOptions {
  */
 export function socketOpener(
   { protocol, hostname, port }: URL,
-  { ca, ...options }: SocketOptions,
+  { ca, unref, signal }: SocketOptions,
 ): OpenTransport {
   const host = hostname.replace(/^\[|\]$/g, "");
   const address = { host, port: Number(port), ...SOCKET_OPTIONS };
-  if (protocol === "distrilock:") return (events) => open(connect(address), "connect", events, options);
+  const held = (socket: Socket) => unref ? socket.unref() : socket;
+  if (protocol === "distrilock:") return (events) => open(held(connect(address)), "connect", events, signal);
+  if ("Deno" in globalThis) {
+    const secure = async (signal: AbortSignal) => {
+      const tcp = await Deno.connect({ hostname: host, port: address.port, signal });
+      tcp.setNoDelay(true);
+      tcp.setKeepAlive(true);
+      const connection = await Deno.startTls(tcp, { hostname: host, caCerts: ca === undefined ? [] : [ca] });
+      if (unref) connection.unref();
+      return connection;
+    };
+    return (events) => open(new DenoTlsStream(secure), "connect", events, signal);
+  }
   // An IP address is no server name (RFC 6066 section 3): the certificate is checked against the address
   // itself.
   const name = isIP(host) === 0 ? { servername: host } : {};
-  const how = { ...address, ...name, ...(ca === undefined ? {} : { ca }) };
-  return (events) => open(connectTls(how), "secureConnect", events, options);
+  // Without `rejectUnauthorized`, NODE_TLS_REJECT_UNAUTHORIZED=0 would switch the check off.
+  const how = { ...address, ...name, ...(ca === undefined ? {} : { ca }), rejectUnauthorized: true };
+  return (events) => open(held(connectTls(how)), "secureConnect", events, signal);
 }
 
 /** Opens a channel on a socket that is connecting; see {@link OpenTransport}. */
 function open(
-  socket: Socket,
+  socket: Duplex,
   ready: "connect" | "secureConnect",
   events: TransportEvents,
-  { unref, signal }: Omit<SocketOptions, "ca">,
+  signal: AbortSignal,
 ): Promise<Transport> {
   return new Promise((resolve, reject) => {
-    if (unref) socket.unref();
     const fail = (error: unknown) => {
       signal.removeEventListener("abort", onAbort);
       socket.destroy();
@@ -80,26 +97,33 @@ function open(
  * Whether an error is temporary, as those of the network are. False for errors of the TLS check, and of this
  * program's permissions.
  */
-function isPassing({ code }: Error & { readonly code?: string }): boolean {
+function isPassing({ code, name, message }: Error & { readonly code?: string }): boolean {
+  // Deno has no codes for a name that is not found, and for an end in the handshake.
+  if (/^(UnexpectedEof|Connection\w+|TimedOut)$/.test(name) || /^failed to lookup/.test(message)) return true;
   return code !== undefined && /^E(?:AI_)?[A-Z0-9]+$/.test(code);
 }
 
 /** Formats an error of the TLS check or of this program's permissions, with advice. */
 function judgement({ code = "", message }: Error & { readonly code?: string }): string {
-  if (/VERIFY|ISSUER|SELF_SIGNED/.test(code)) {
+  // Node and Bun have codes; Deno has the names of rustls in its messages.
+  const words = `${code} ${message}`;
+  if (/VERIFY|ISSUER|SELF_SIGNED|UnknownIssuer|BadSignature/.test(words)) {
     return `${message}; want the certificate of its authority (--ca-file, ca)`;
   }
+  if (/CaUsedAsEndEntity|UnsupportedCertVersion/.test(words)) {
+    return `${message}; want a certificate with subjectAltName and basicConstraints=CA:FALSE`;
+  }
   // The errors for a server that does not speak TLS.
-  const isPlain = /ALERT_PROTOCOL_VERSION|WRONG_VERSION_NUMBER/.test(code);
+  const isPlain = /ALERT_PROTOCOL_VERSION|WRONG_VERSION_NUMBER|ProtocolVersion|corrupt message/.test(words);
   return isPlain ? "it speaks no TLS, or another version; without TLS want distrilock://" : message;
 }
 
 class TcpTransport implements Transport {
-  readonly #socket: Socket;
+  readonly #socket: Duplex;
   readonly #frames = new LineFrames(ANSWER_BYTES_MAX);
   #closing: ReturnType<typeof setTimeout> | undefined;
 
-  constructor(socket: Socket, events: TransportEvents) {
+  constructor(socket: Duplex, events: TransportEvents) {
     this.#socket = socket;
     let cause: Error | undefined;
     socket.on("data", (bytes: Uint8Array) => {

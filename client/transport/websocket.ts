@@ -105,7 +105,7 @@ class WebSocketTransport implements Transport {
 function errorOf(event: { readonly message?: unknown }): Error {
   const { message } = event;
   if (typeof message !== "string" || message === "") {
-    return new Error("the WebSocket failed (--allow-origin? the port for HTTP?)");
+    return new Error("the WebSocket failed (--allow-origin? the port for HTTP? its certificate?)");
   }
   // Deno tries again with HTTP/2 when it does not trust a certificate, and tells only how that failed.
   if (message.includes("NoApplicationProtocol")) {

@@ -12,7 +12,7 @@
  * - GONE [cut, or the socket was closed]: the descriptor is released.
  *
  * No pings are sent: a client of the original distrilock does not answer them while it works, and must not
- * lose its lock for that. TCP detects a dead host (`Libc.keepAlive`), and so do the heartbeats of a native
+ * lose its lock for that. TCP detects a dead host (`Libc.tuneSocket`), and so do the heartbeats of a native
  * client.
  *
  * @module

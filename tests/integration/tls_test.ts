@@ -1,16 +1,23 @@
 // TLS on both ports, and certificates that are replaced while connections live.
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { once } from "node:events";
-import { connect as connectTcp } from "node:net";
+import { type AddressInfo, connect as connectTcp } from "node:net";
 import { Duplex } from "node:stream";
-import { connect as connectTls } from "node:tls";
+import { connect as connectTls, createServer } from "node:tls";
 import { connect } from "../../client/connect.ts";
 import { ConnectionError } from "../../client/errors.ts";
 import { type Transport } from "../../client/transport/transport.ts";
 import { socketOpener } from "../../client/transport/sockets.ts";
 import { type LogFields, SILENT_LOG } from "../../server/base/log.ts";
+import { GrpcCalls } from "../../server/store/etcd/grpc_calls.ts";
 import { decrypt, isConnectionError, secureContext } from "../../server/transport/port.ts";
-import { type Certificates, hasOpenssl, makeCertificates, startTlsDaemon } from "../support/certificates.ts";
+import {
+  type Certificates,
+  forgeCertificates,
+  hasOpenssl,
+  makeCertificates,
+  startTlsDaemon,
+} from "../support/certificates.ts";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";
 import { overTcp } from "../support/hostile_input.ts";
@@ -101,6 +108,47 @@ Deno.test({
     await before[Symbol.asyncDispose]();
     await using _after = await start("after", before.tcpPort);
     equal(await within("the client is back", lock.verify()), true);
+  },
+});
+
+Deno.test({
+  name: "a client, and a daemon towards etcd, refuse a certificate that has only the name of their authority",
+  ignore,
+  async fn() {
+    using files = temporaryDirectory();
+    const right = makeCertificates(files.path, "right");
+    const [ca, key] = [Deno.readTextFileSync(right.ca), Deno.readTextFileSync(right.key)];
+    for (const cert of forgeCertificates(files.path, "right", right)) {
+      let heard = "";
+      await using server = createServer({ cert, key, ALPNProtocols: ["h2"] }, (socket) => {
+        socket.on("error", () => {}).on("data", (bytes) => (heard += bytes, socket.destroy()));
+      });
+      await once(server.listen(0, "127.0.0.1"), "listening");
+      const place = `localhost:${(server.address() as AddressInfo).port}`;
+      await rejects(connect(`distrilocks://${place}`, { ca }), /invalid peer certificate/);
+      const calls = new GrpcCalls({ endpoints: [`https://${place}`], callMs: 5_000, tls: () => ({ ca }) });
+      await rejects(calls.list({ key: "a", end: "b", limit: 1 }), /invalid peer certificate/);
+      calls.close();
+      equal(heard, "");
+    }
+  },
+});
+
+Deno.test({
+  name: "a daemon takes a file with its key before its certificate, and says when that has expired",
+  ignore,
+  async fn() {
+    using files = temporaryDirectory();
+    const { ca, cert, key } = makeCertificates(files.path, "expired", -1);
+    Deno.writeTextFileSync(key, Deno.readTextFileSync(cert), { append: true });
+    const errors: string[] = [];
+    const log = { ...SILENT_LOG, error: (event: string) => void errors.push(event) };
+    await using daemon = await startDaemon(`${files.path}/locks`, ["--tls-cert", key, "--tls-key", key], {
+      log,
+    });
+    deepEqual(errors, ["tls.out_of_date"]);
+    const url = `distrilocks://localhost:${daemon.tcpPort}`;
+    await rejects(connect(url, { ca: Deno.readTextFileSync(ca) }), /invalid peer certificate: .*[Ee]xpired/);
   },
 });
 
@@ -276,6 +324,11 @@ Deno.test({
       () => Deno.writeTextFileSync(good.cert, "no certificate"),
       () => Deno.copyFileSync(other.key, good.key),
       () => Deno.removeSync(good.key),
+      () => {
+        const expired = makeCertificates(files.path, "expired", -1);
+        Deno.copyFileSync(expired.cert, good.cert);
+        Deno.copyFileSync(expired.key, good.key);
+      },
     ];
     const failures: string[] = [];
     for (const act of spoil) {

@@ -13,6 +13,7 @@ export interface Certificates {
 }
 
 const NEW_KEY = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"];
+const NAMES = "subjectAltName=DNS:localhost,IP:127.0.0.1";
 const DAYS = ["-days", "2"];
 
 /** Whether openssl is here; says aloud when it is not. */
@@ -47,19 +48,47 @@ export async function startTlsDaemon(
 /**
  * Makes an authority and a server for `localhost` and 127.0.0.1, in files of a folder that begin with `name`.
  */
-export function makeCertificates(folder: string, name: string): Certificates {
+export function makeCertificates(folder: string, name: string, days = 2): Certificates {
   const path = (ending: string) => `${folder}/${name}${ending}`;
   const [ca, cert, key] = [path("-ca.pem"), path("-cert.pem"), path("-key.pem")];
   const [caKey, request, extensions] = [path("-ca-key.pem"), path(".csr"), path(".ext")];
   Deno.writeTextFileSync(
     extensions,
-    "subjectAltName=DNS:localhost,IP:127.0.0.1\nbasicConstraints=CA:FALSE\n",
+    `${NAMES}\nbasicConstraints=CA:FALSE\n`,
   );
   run("req", "-x509", ...NEW_KEY, "-keyout", caKey, "-out", ca, ...DAYS, "-subj", `/CN=${name} authority`);
   run("req", ...NEW_KEY, "-keyout", key, "-out", request, "-subj", `/CN=${name}`);
   const signed = ["-CA", ca, "-CAkey", caKey, "-CAcreateserial", "-extfile", extensions];
-  run("x509", "-req", "-in", request, ...signed, ...DAYS, "-out", cert);
+  run("x509", "-req", "-in", request, ...signed, "-days", `${days}`, "-out", cert);
   return { ca, cert, key };
+}
+
+/**
+ * Makes certificates for the key of `server` whose issuer has only the name of its authority: texts in PEM.
+ * `node:tls` of Deno 2.9.6 accepts each of them.
+ */
+export function forgeCertificates(folder: string, name: string, server: Certificates): string[] {
+  const path = (ending: string) => `${folder}/forged${ending}`;
+  const [ca, caKey, request] = [path("-ca.pem"), path("-ca-key.pem"), path(".csr")];
+  run("req", "-x509", ...NEW_KEY, "-keyout", caKey, "-out", ca, ...DAYS, "-subj", `/CN=${name} authority`);
+  run("req", "-new", "-key", server.key, "-out", request, "-subj", "/CN=localhost");
+  // In the second, a BOOLEAN is not encoded as DER wants it.
+  Deno.writeTextFileSync(path(".ext"), `${NAMES}\n2.5.29.19=DER:30:03:01:01:01\n`);
+  return [[], ["-extfile", path(".ext")]].map((extensions) => {
+    const { stdout } = run(
+      "x509",
+      "-req",
+      "-in",
+      request,
+      "-CA",
+      ca,
+      "-CAkey",
+      caKey,
+      ...DAYS,
+      ...extensions,
+    );
+    return new TextDecoder().decode(stdout);
+  });
 }
 
 function run(...args: string[]): Deno.CommandOutput {

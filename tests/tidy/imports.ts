@@ -35,6 +35,11 @@ export const FLOORS: readonly Floor[] = [
     may: ["server/store/", "server/config/", "server/doctor/", "ffi/", "server/base/"],
   },
   {
+    // Checks the certificate of a member as the client checks that of a daemon.
+    place: "server/store/etcd/grpc_calls.ts",
+    may: ["client/transport/deno_tls.ts", "server/store/", "server/base/"],
+  },
+  {
     place: "server/store/",
     may: ["server/store/", "server/lock/", "ffi/", "server/base/", "client/protocol/"],
   },

@@ -12,7 +12,7 @@ import { create, type MessageInitShape } from "@bufbuild/protobuf";
 import { type CallOptions, Code, ConnectError, createClient, type Interceptor } from "@connectrpc/connect";
 import { createGrpcTransport, Http2SessionManager } from "@connectrpc/connect-node";
 import type { ClientHttp2Stream, Http2Session } from "node:http2";
-import { createSecureContext } from "node:tls";
+import { DenoTlsStream } from "../../../client/transport/deno_tls.ts";
 import { assert } from "../../base/assert.ts";
 import {
   type Answered,
@@ -70,6 +70,8 @@ export interface ClusterOptions {
   readonly endpoints: readonly string[];
   /** Returns the credentials for a new connection. */
   readonly tls?: () => TlsTexts;
+  /** Sets TCP_NODELAY for the TLS connection with this local port: the runtime has no way to do that. */
+  readonly tune?: (port: number) => void;
   /** `password` is called for each login. */
   readonly user?: { readonly name: string; readonly password: () => string };
   /** Time limit for one call, in milliseconds. */
@@ -332,18 +334,12 @@ type Endpoint = ReturnType<typeof endpointOf>;
 type Ask<T> = (endpoint: Endpoint, options: CallOptions) => Promise<T>;
 
 /** Makes the services of one member, and the connection to it. */
-function endpointOf(url: string, { tls, callMs }: ClusterOptions, interceptors: Interceptor[]) {
-  const secured = url.startsWith("https:") && tls
-    ? {
-      // Read by the runtime for each connection.
-      get secureContext() {
-        return createSecureContext(tls());
-      },
-    }
-    : {};
+function endpointOf(url: string, options: ClusterOptions, interceptors: Interceptor[]) {
+  const createConnection = (place: URL) => new DenoTlsStream(() => connectSecurely(place, options));
+  const secured = url.startsWith("https:") ? { createConnection } : {};
   const pings = {
     pingIntervalMs: PING_INTERVAL_MS,
-    pingTimeoutMs: callMs,
+    pingTimeoutMs: options.callMs,
     idleConnectionTimeoutMs: IDLE_MS,
   };
   const connection = new Http2Sessions(url, pings, secured);
@@ -358,6 +354,23 @@ function endpointOf(url: string, { tls, callMs }: ClusterOptions, interceptors: 
     maintenance: createClient(Maintenance, transport),
     watch: createClient(Watch, transport),
   };
+}
+
+/** Opens a connection to a member, with the present credentials. */
+async function connectSecurely(
+  { hostname, port }: URL,
+  { tls, tune }: ClusterOptions,
+): Promise<Deno.TlsConn> {
+  const { ca, cert, key } = tls?.() ?? {};
+  const connection = await Deno.connectTls({
+    hostname: hostname.replace(/^\[|\]$/g, ""),
+    port: Number(port || 443),
+    alpnProtocols: ["h2"],
+    caCerts: ca === undefined ? [] : [ca],
+    ...(cert !== undefined && key !== undefined && { cert, key }),
+  });
+  tune?.(connection.localAddr.port);
+  return connection;
 }
 
 /** The members, with the current one, and the login. */

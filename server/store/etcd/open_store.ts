@@ -42,7 +42,7 @@ export function openEtcdStore(
   const { etcdLeaseMs: leaseMs, etcdCallMs: callMs } = limits;
   const prefix = config.etcdPrefix;
   const run = randomText(RUN_BYTES);
-  const calls = openCluster(config, callMs, log);
+  const calls = openCluster(config, callMs, { log, tune: (port) => libc.tuneSocket(port, 0) });
   let isOver = false;
   const examine = async () => {
     const findings = await examineCluster(calls, prefix);
@@ -70,8 +70,12 @@ export function openEtcdStore(
  * Opens calls to the configured cluster, and logs when that was replaced. Throws the errors of {@link
  * clusterOptions}.
  */
-export function openCluster(config: Config, callMs: number, log?: Log): GrpcCalls {
-  return new GrpcCalls(clusterOptions(config, callMs, log), ({ message }) => {
+export function openCluster(
+  config: Config,
+  callMs: number,
+  { log, ...more }: { readonly log?: Log } & Pick<ClusterOptions, "tune"> = {},
+): GrpcCalls {
+  return new GrpcCalls({ ...clusterOptions(config, callMs, log), ...more }, ({ message }) => {
     log?.error("etcd.unfit", { finding: message });
   });
 }
