@@ -61,6 +61,8 @@ const BUSY_MS = 1_000;
 const KEPT_MS_MIN = 60_000;
 /** Up to which difference a wall clock was not set, but read at another moment, in milliseconds. */
 const CLOCK_READ_MS = 10;
+/** Most characters of the end, the `ttl`, the token and the flag of a lock together. See {@link lineOf}. */
+const CHANGING_LENGTH_MAX = 13 + 11 + 16 + 5;
 /** How a journal ends that is not whole yet. */
 const NEW = ".new";
 const NAME = /^journal-(\d+)-(\d+)-[^.]+$/;
@@ -359,12 +361,13 @@ export class Journals implements SessionJournals {
     }
     if (!value) return true;
     if (lock !== null && !lines.has(id)) return false;
-    const written = this.#calls.write(this.#fd, new TextEncoder().encode(`${text}\n`), this.#bytes);
-    if (written <= length) {
+    const bytes = new TextEncoder().encode(lineOf(entry));
+    const written = this.#calls.write(this.#fd, bytes, this.#bytes);
+    if (written < bytes.length) {
       this.#put(this.#bytes, " ".repeat(Math.max(0, written)));
       return false;
     }
-    placeLine(lines, entry, { at: this.#bytes, length });
+    placeLine(lines, entry, { at: this.#bytes, length: written - 1 });
     this.#bytes += written;
     return true;
   }
@@ -949,6 +952,15 @@ function heldIn({ locks }: IndexedName): Map<string, HeldName> {
   return held;
 }
 
+/** Returns the line of an entry. Blanks leave room for all that a held lock can become on a full disk. */
+function lineOf(entry: Entry): string {
+  const [text, [, , value]] = [JSON.stringify(entry), entry];
+  if (!value || !("places" in value)) return `${text}\n`;
+  const { endsMs, ttlMs, places: [first] } = value;
+  const { length } = `${endsMs}${ttlMs}${first?.token}${first?.valueOpen}`;
+  return `${text}${" ".repeat(Math.max(0, CHANGING_LENGTH_MAX - length))}\n`;
+}
+
 function write(
   calls: FileCalls,
   fd: number,
@@ -958,7 +970,7 @@ function write(
 ): number {
   let [text, size] = [start, 0];
   for (const entry of entries) {
-    text += JSON.stringify(entry) + "\n";
+    text += lineOf(entry);
     if (text.length < PIECE_BYTES) continue;
     size += writePiece(calls, fd, offset + size, text);
     text = "";

@@ -269,7 +269,7 @@ export class SavedSessions {
 
 function savedRequest(request: LockRequest, epochMs: number): SavedRequest {
   const { wanted: { session: _session, request: _request, ...wanted }, state, places } = request;
-  // Whole numbers have the same length when a lock is renewed: the new line fits over the old one.
+  // The journal leaves room for whole numbers: the line of a renewal fits over the old one.
   const wallMs = (ms: number) => ms === Infinity ? null : Math.round(epochMs + ms);
   const isHeld = state === "held";
   return {

@@ -3,6 +3,7 @@ import { deepEqual, equal, ok } from "node:assert/strict";
 import { existsSync } from "node:fs";
 import { ERRNO } from "../../../../../ffi/errno.ts";
 import { emptyStatus, type FileCalls } from "../../../../../ffi/file_calls.ts";
+import { LIFE_MS_MAX } from "../../../../../client/protocol/limits.ts";
 import { type Mode, MODES } from "../../../../../client/protocol/modes.ts";
 import { nameState } from "../../../../../server/lock/answers.ts";
 import type { SessionId } from "../../../../../server/lock/commands.ts";
@@ -1076,6 +1077,30 @@ for (const [kind, saves] of Object.entries(SAVES)) {
       const next = bench.daemon(saves);
       deepEqual(next.adopt("g")?.lost, []);
       deepEqual([next.verified(1, "g"), next.holds(2, "g")], [token, false], `room for ${left} bytes`);
+    }
+  });
+}
+
+for (const [kind, saves] of Object.entries(SAVES)) {
+  Deno.test(`[I-18] a lock that is renewed for longer on a full disk goes on, for that long (${kind})`, () => {
+    for (const ttlMs of [undefined, 100, 60_000]) {
+      using bench = new StoreBench();
+      const [room, session] = [{ left: Infinity }, "g" as SessionId];
+      const one = bench.daemon({ ...saves, wrap: (calls) => crowded(calls, room) });
+      one.grant(1, "EX", { ...GRACED, name: "y" });
+      one.store.acquire({ session, request: 2, names: ["x"], mode: "EX", waitMs: 0, ttlMs }, bench.nowMs);
+      one.work();
+      one.setValue(2, "half", "g");
+      room.left = 0;
+      convert(bench, one, 2, "PR");
+      one.store.renew({ session, request: 3, lock: 2, ttlMs: LIFE_MS_MAX }, bench.nowMs);
+      one.work();
+      one.kill();
+      bench.nowMs += 1_000;
+      const next = bench.daemon(saves);
+      deepEqual(next.adopt("g")?.lost, []);
+      const { mode, expires = 0 } = next.store.holdingOf(session, 2) ?? {};
+      deepEqual([mode, expires >= BENCH_START_MS + LIFE_MS_MAX], ["PR", true], `after a ttl of ${ttlMs}`);
     }
   });
 }
