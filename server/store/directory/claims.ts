@@ -644,7 +644,7 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
     const ledger = Ledger.open(options.calls, path, {
       wallMs,
       sole,
-      slotsAvoided: Journals.slotsToAvoid(options.calls, directory, clock),
+      avoidance: Journals.slotsToAvoid(options.calls, directory, clock),
     });
     super({ calls, files, ledger, clock, sole, timers, host });
     if (ledger.slot < 0) options.onUnmarked?.();

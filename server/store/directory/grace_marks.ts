@@ -223,13 +223,14 @@ export class GraceMarks {
 
   /**
    * Whether a third daemon, which has ended, left a valid mark in this daemon's slot: then its journal, which
-   * would have kept the slot, could not be written.
+   * would have kept the slot, could not be written, or all slots have one.
    */
   #wouldOverwrite({ name, marks }: LockFile, head: Uint8Array, run: number): boolean {
     const { slot } = this.#ledger;
     const mark = marks.number === 0 && slot >= 0 ? readMark(head, slot) : undefined;
     if (!mark || runOf(mark) === run || marks.isOver(slot, mark, this.#clock.now())) return false;
-    return !this.#isUntold(slot, mark, name);
+    const { mode, deadForMs } = this.#left(slot, mark, name);
+    return mode !== "NL" && deadForMs <= graceOf(mark);
   }
 
   /**

@@ -255,20 +255,25 @@ export class Journals implements SessionJournals {
   mayHaveMark: (name: string, run: number) => boolean = () => true;
 
   /**
-   * Returns the slots that a new daemon should not take: those of all journals. If these are all slots, only
-   * those of dead daemons whose journal has a session left: the marks of the others count for nothing.
+   * Returns how much a new daemon should avoid each slot; 0: not at all. It avoids those of all journals. If
+   * these are all slots, only those of dead daemons whose journal has a session left: the marks of the others
+   * count for nothing. The later a daemon has ended, the sooner its clients come back.
    */
   static slotsToAvoid(
     calls: FileCalls,
     directory: string,
     clock: Pick<Clock, "now" | "wallMs">,
-  ): ReadonlySet<number> {
+  ): (slot: number) => number {
     const slots = slotsOfJournals(directory);
-    if (slots.size < MARK_SLOTS) return slots;
+    if (slots.size < MARK_SLOTS) return (slot) => Number(slots.has(slot));
     const journals = new Journals(calls, directory, clock, { run: -1, slot: -1 });
     const all = journals.#all() ?? [];
     journals.close(false);
-    return new Set(all.flatMap(({ sessions, run }) => run && sessions.size > 0 ? run.slot : []));
+    // A death that is not noted yet is the latest, also after a restart of the machine.
+    const noted = ({ run }: DeadJournal) => run?.deadMs ?? Number.MAX_VALUE;
+    const byDeath = all.filter(({ sessions }) => sessions.size > 0)
+      .sort((one, other) => noted(one) - noted(other)).map(({ run }) => run?.slot);
+    return (slot) => 1 + byDeath.lastIndexOf(slot);
   }
 
   /**

@@ -75,8 +75,8 @@ export interface LedgerOptions {
   readonly lane?: number;
   /** The preferred slot for grace marks; absent or -1: any. */
   readonly slot?: number;
-  /** Slots that are taken only when there is no other one. */
-  readonly slotsAvoided?: ReadonlySet<number> | undefined;
+  /** Returns how much a slot is avoided: of the free ones, one with the least number is taken. */
+  readonly avoidance?: (slot: number) => number;
   /** Longest wait for the transaction of another, in milliseconds, unless the last one was in vain. */
   readonly patienceMs?: number;
 }
@@ -113,7 +113,7 @@ export class Ledger {
     path: string,
     options: LedgerOptions & { readonly fd: number },
   ) {
-    const { fd, wallMs, sole = false, lane = 0, slot = -1, slotsAvoided = new Set(), patienceMs } = options;
+    const { fd, wallMs, sole = false, lane = 0, slot = -1, avoidance = () => 0, patienceMs } = options;
     this.#calls = calls;
     this.#path = path;
     this.#fd = fd;
@@ -145,7 +145,7 @@ export class Ledger {
     // would have to wait before it can write there.
     const first = slot < 0 ? Math.abs(Math.floor(wallMs())) : slot;
     const slots = Array.from({ length: MARK_SLOTS }, (_, tries) => (first + tries) % MARK_SLOTS);
-    slots.sort((one, other) => Number(slotsAvoided.has(one)) - Number(slotsAvoided.has(other)));
+    slots.sort((one, other) => avoidance(one) - avoidance(other));
     this.slot = slots.find((one) => this.#tryLock(LOCK_WRITE, this.#slotsAt + one)) ?? -1;
     this.#unlock();
     if (this.#isStuck) throw new LedgerError(`Cannot unlock ${path}`);

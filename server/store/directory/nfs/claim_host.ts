@@ -355,7 +355,8 @@ export class PatientLedger implements TokenSource, Slots {
   #open(): Ledger {
     const { path, wallMs, bootMs, lane, slotsAvoided, onOtherSlot } = this.#options;
     this.#provenMs = bootMs();
-    const wanted = { slot: this.#slot, slotsAvoided: slotsAvoided?.() };
+    const avoided = slotsAvoided?.();
+    const wanted = { slot: this.#slot, avoidance: (slot: number) => avoided?.has(slot) ? 1 : 0 };
     // A transaction takes several round trips, and all lanes of all daemons may want one.
     const ledger = Ledger.open(this.#calls, path, { wallMs, lane, patienceMs: TRY_ADMISSION_MS, ...wanted });
     if (ledger.slot !== this.#slot && ledger.slot >= 0) {

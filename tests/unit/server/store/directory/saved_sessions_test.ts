@@ -6,7 +6,7 @@ import { emptyStatus, type FileCalls } from "../../../../../ffi/file_calls.ts";
 import { LIFE_MS_MAX } from "../../../../../client/protocol/limits.ts";
 import { type Mode, MODES } from "../../../../../client/protocol/modes.ts";
 import { nameState } from "../../../../../server/lock/answers.ts";
-import type { SessionId } from "../../../../../server/lock/commands.ts";
+import type { Acquire, SessionId } from "../../../../../server/lock/commands.ts";
 import { namesOfPaths } from "../../../../../server/lock/paths.ts";
 import { slotNames } from "../../../../../server/lock/slots.ts";
 import { IDLE_FILE_MS, NOTE_INTERVAL_MS } from "../../../../../server/store/directory/claims.ts";
@@ -99,6 +99,33 @@ for (const [kind, saves] of Object.entries(SAVES).filter(([kind]) => kind !== "N
       }
     });
   }
+}
+
+/** Takes a lock of a year in a new HTTP session. */
+function holdLong(bench: StoreBench, daemon: BenchDaemon, id: string, more: Partial<Acquire> = {}): void {
+  const session = id as SessionId;
+  daemon.store.openSession(session, undefined, bench.nowMs, { graceMs: GRACE_MS, countsTtl: true });
+  const wanted = { session, request: 1, names: [id], mode: "PR", waitMs: 0, ttlMs: LIFE_MS_MAX } as const;
+  daemon.store.acquire({ ...wanted, ...more }, bench.nowMs);
+  daemon.work();
+  ok(daemon.holds(1, id));
+}
+
+for (const [kind, saves] of Object.entries(SAVES).filter(([kind]) => kind !== "NFS")) {
+  Deno.test(`[I-18] a shared lock continues though all slots have journals with locks (${kind})`, () => {
+    using bench = new StoreBench();
+    let daemon = bench.daemon(saves);
+    daemon.grant(1, "PR", GRACED);
+    for (let restart = 0; restart <= MARK_SLOTS; restart++) {
+      holdLong(bench, daemon, `http${restart}`, { names: ["x"] });
+      daemon.kill();
+      bench.nowMs += 100;
+      // The clock picks the slot of the daemon that has just ended.
+      bench.wallOffsetMs = BENCH_START_MS - bench.nowMs - bench.daemons.length + restart;
+      daemon = bench.daemon(saves);
+      deepEqual(daemon.adopt("g")?.lost, [], `restart ${restart}`);
+    }
+  });
 }
 
 Deno.test("[I-18] a lock continues though its next daemon but one draws the number of the first", () => {
