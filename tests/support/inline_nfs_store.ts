@@ -57,7 +57,8 @@ export function inlineNfsStore(options: InlineNfsStoreOptions): {
 export function operatorLog(reports: string[]): Log {
   return {
     ...SILENT_LOG,
-    warn: (_event, { claims, message } = {}) => void reports.push(`${message ?? `lost ${claims}`}`),
+    warn: (event, { claims, message } = {}) =>
+      void reports.push(`${message ?? (claims ? `lost ${claims}` : event)}`),
     error: () => void reports.push("down"),
     info: () => void reports.push("back"),
   };

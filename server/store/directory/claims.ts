@@ -594,6 +594,8 @@ export interface LocalArbiterOptions {
    * daemon.
    */
   readonly onUnmarked?: (() => void) | undefined;
+  /** See {@link Journals.onDropped}. */
+  readonly onDropped?: ((locks: number) => void) | undefined;
 }
 
 /** Interval for checking idle and deleted files, in milliseconds. */
@@ -644,7 +646,7 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
     const ledger = Ledger.open(options.calls, path, {
       wallMs,
       sole,
-      avoidance: Journals.slotsToAvoid(options.calls, directory, clock),
+      avoidance: Journals.slotsToAvoid(options.calls, directory, options),
     });
     super({ calls, files, ledger, clock, sole, timers, host });
     if (ledger.slot < 0) options.onUnmarked?.();

@@ -118,9 +118,10 @@ export class DirectoryStore extends LockTable implements Store {
   static local(options: LocalStoreOptions): DirectoryStore {
     const { calls, directory, clock, saving } = options;
     const arbiters: LocalArbiter[] = [];
+    const onDropped = (locks: number) => saving?.log.warn("store.locks_dropped", { locks });
     const store = new DirectoryStore({
       ...options,
-      arbiter: (host) => arbiters[0] = new LocalArbiter(options, host),
+      arbiter: (host) => arbiters[0] = new LocalArbiter({ ...options, onDropped }, host),
     });
     const [arbiter] = arbiters;
     if (!saving || !arbiter || arbiter.slot < 0) return store;
@@ -130,6 +131,7 @@ export class DirectoryStore extends LockTable implements Store {
     const common = { now: saving.bootMs ?? (() => clock.now()), wallMs };
     const journals = new Journals(calls, directory, common, { run, slot: arbiter.slot, boot: saving.boot });
     journals.mayHaveMark = (name, run) => arbiter.mayHaveMark(name, run);
+    journals.onDropped = onDropped;
     arbiter.runs = {
       run,
       commit: () => store.commit(),

@@ -59,6 +59,12 @@ const ENDING_MS_MAX = 2_000;
 const BUSY_MS = 1_000;
 /** How long a journal is kept at least once its daemon has ended, in milliseconds. */
 const KEPT_MS_MIN = 60_000;
+/**
+ * How many journals stay for the `ttl` of a lock when their graces are over, and their size together in
+ * bytes. Each takes a slot and a descriptor, and every daemon has its locks in memory.
+ */
+const OVERDUE_MAX = MARK_SLOTS / 2;
+const OVERDUE_BYTES_MAX = 32 * 2 ** 20;
 /** Up to which difference a wall clock was not set, but read at another moment, in milliseconds. */
 const CLOCK_READ_MS = 10;
 /** Most characters of the end, the `ttl`, the token and the flag of a lock together. See {@link lineOf}. */
@@ -253,6 +259,8 @@ export class Journals implements SessionJournals {
   readonly #status = emptyStatus();
   /** Whether the file of a name may still have a grace mark of a run. Not asked where that takes long. */
   mayHaveMark: (name: string, run: number) => boolean = () => true;
+  /** Called with the number of locks whose `ttl` was not over when their journal had to be deleted. */
+  onDropped: ((locks: number) => void) | undefined;
 
   /**
    * Returns how much a new daemon should avoid each slot; 0: not at all. It avoids those of all journals. If
@@ -262,11 +270,12 @@ export class Journals implements SessionJournals {
   static slotsToAvoid(
     calls: FileCalls,
     directory: string,
-    clock: Pick<Clock, "now" | "wallMs">,
+    { clock, onDropped }: Partial<Pick<Journals, "onDropped">> & { readonly clock: Clock },
   ): (slot: number) => number {
     const slots = slotsOfJournals(directory);
     if (slots.size < MARK_SLOTS) return (slot) => Number(slots.has(slot));
     const journals = new Journals(calls, directory, clock, { run: -1, slot: -1 });
+    journals.onDropped = onDropped;
     const all = journals.#all() ?? [];
     journals.close(false);
     // A death that is not noted yet is the latest, also after a restart of the machine.
@@ -476,31 +485,53 @@ export class Journals implements SessionJournals {
       this.#calls.close(fd);
       this.#dead.delete(name);
     }
-    const journals = [];
+    const [awaited, overdue]: [DeadJournal[], DeadJournal[]] = [[], []];
     for (const name of names) {
       const journal = NAME.test(name) ? this.#dead.get(name) ?? this.#open(name) : undefined;
       if (journal === "unreadable") return undefined;
       if (!journal) continue;
       this.#read(journal);
-      if (this.#isOver(journal)) this.#remove(journal);
+      if (!this.#isOverdue(journal)) awaited.push(journal);
+      else if (this.#living(journal).next().done) this.#remove(journal);
       else {
-        journals.push(journal);
-        this.#noteDeath(journal);
+        overdue.push(journal);
+        // Before the next one is read: all together may not fit into the memory.
+        this.#dropExcess(overdue);
       }
     }
+    const journals = [...awaited, ...overdue];
+    for (const journal of journals) this.#noteDeath(journal);
     return journals;
   }
 
-  /** Deletes a journal. An empty file stays, so that the grace marks of its run do not count again. */
-  #remove({ run, path, graceMs }: DeadJournal): void {
+  /** Deletes the largest journals while they are too large together, and the oldest of too many. */
+  #dropExcess(overdue: DeadJournal[]): void {
+    const isLarge = () => overdue.reduce((sum, { bytes }) => sum + bytes, 0) > OVERDUE_BYTES_MAX;
+    while (isLarge() || overdue.length > OVERDUE_MAX) {
+      overdue.sort(isLarge() ? (a, b) => a.bytes - b.bytes : (a, b) => b.deadMs - a.deadMs);
+      const journal = overdue.pop() as DeadJournal;
+      const locks = [...this.#living(journal)].length;
+      if (this.#remove(journal)) this.onDropped?.(locks);
+    }
+  }
+
+  /**
+   * Deletes a journal. An empty file stays, so that the grace marks of its run do not count again. Returns
+   * whether there was room for that.
+   */
+  #remove(journal: DeadJournal): boolean {
+    const { run, path, graceMs } = journal;
     // One that lacks a lock does not know the grace of that either. Without a grace there is no mark.
     if (run && !run.isLate && graceMs > 0) {
       const fd = this.#calls.open(this.#endedPath(run), "open-or-create");
-      if (fd < 0) return;
+      if (fd < 0) return false;
       this.#calls.close(fd);
     }
     // Its daemon may have died while it wrote the next one.
     for (const each of [path + NEW, path]) this.#calls.unlink(each);
+    journal.sessions.clear();
+    journal.index = undefined;
+    return true;
   }
 
   #endedPath({ run, slot }: Run): string {
@@ -565,12 +596,16 @@ export class Journals implements SessionJournals {
   }
 
   /** Whether every client has given up, and no grace mark of that daemon can still count. */
-  #isOver({ deadMs, graceMs, sessions }: DeadJournal): boolean {
-    if (this.#clock.now() < deadMs + Math.max(2 * graceMs, KEPT_MS_MIN)) return false;
+  #isOverdue({ deadMs, graceMs }: DeadJournal): boolean {
+    return this.#clock.now() >= deadMs + Math.max(2 * graceMs, KEPT_MS_MIN);
+  }
+
+  /** Yields the locks of a journal that have a `ttl` which is not over. */
+  #living({ sessions }: DeadJournal): IteratorObject<SavedRequest> {
     const wallMs = this.#clock.wallMs();
     const lives = ({ endsMs, places }: SavedRequest) =>
       places[0]?.token !== 0 && endsMs !== null && endsMs > wallMs;
-    return ![...sessions.values()].some(({ requests }) => [...requests.values()].some(lives));
+    return sessions.values().flatMap(({ requests }) => requests.values()).filter(lives);
   }
 
   /**

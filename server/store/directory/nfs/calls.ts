@@ -96,8 +96,8 @@ export type Answer =
   | { readonly type: "lost" }
   | { readonly type: "beaten"; readonly proofs: readonly Proof[] }
   | { readonly type: "verified"; readonly held: boolean; readonly provenMs: number }
-  /** The roster entries of the other daemons. */
-  | { readonly type: "signed"; readonly peers: readonly string[] }
+  /** The roster entries of the other daemons; how many locks of dead ones were dropped since last time. */
+  | { readonly type: "signed"; readonly peers: readonly string[]; readonly dropped?: number }
   /** The journal was written; `isLong`: it is time to replace it. */
   | { readonly type: "saved"; readonly isLong: boolean }
   | { readonly type: "found"; readonly session: TakenSession | undefined }

@@ -51,6 +51,8 @@ export class ClaimHost {
   readonly #slotKeepers: Journals[] = [];
   readonly #line = new Uint8Array(LINE_BYTES);
   #tidyDueMs = 0;
+  /** Locks of dead daemons that were dropped. A worker has no log, so the next signing tells of them. */
+  #dropped = 0;
 
   constructor({ calls, directory, lane, run, wallMs, limits }: ClaimHostOptions) {
     const direct = this.#calls = new DirectFiles(calls);
@@ -67,6 +69,7 @@ export class ClaimHost {
       slotsAvoided: () => slotsOfJournals(directory, run),
       onOtherSlot: (taken) => {
         const journal = new Journals(direct, directory, clock, { run, slot: taken, isLate: true });
+        journal.onDropped = this.#journals.onDropped;
         journal.replace([]);
         this.#slotKeepers.push(journal);
       },
@@ -75,6 +78,7 @@ export class ClaimHost {
     this.#claims = new LocalClaims({ calls: direct, files, ledger, clock, turns: NFS_TURNS });
     this.#claims.runs = { run };
     this.#journals = new Journals(direct, directory, clock, { run, slot, isLate: true });
+    this.#journals.onDropped = (locks) => this.#dropped += locks;
     this.#roster = new Roster(direct, `${path}/roster`);
   }
 
@@ -252,7 +256,9 @@ export class ClaimHost {
 
   #sign(text: string): Answer {
     try {
-      return { type: "signed", peers: this.#roster.sign(text) };
+      const [peers, dropped] = [this.#roster.sign(text), this.#dropped];
+      this.#dropped = 0;
+      return { type: "signed", peers, dropped };
     } catch (error) {
       if (!(error instanceof RosterError)) throw error;
       return { type: "refused", refusal: { code: "STORE_UNAVAILABLE", message: error.message } };

@@ -543,7 +543,9 @@ export class NfsClaims implements Arbiter {
       // Logged once for each reason.
       if (message !== "" && message !== this.#unsigned) log.warn("store.roster_unsigned", { message });
       this.#unsigned = message;
-      if (answer.type === "signed") entry.onTexts(answer.peers);
+      if (answer.type !== "signed") return;
+      if (answer.dropped) log.warn("store.locks_dropped", { locks: answer.dropped });
+      entry.onTexts(answer.peers);
     });
   }
 

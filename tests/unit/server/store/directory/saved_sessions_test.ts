@@ -17,6 +17,7 @@ import { MARK_SLOTS } from "../../../../../server/store/directory/record.ts";
 import { friends } from "../../../../support/lock_model_parts.ts";
 import { convert, GRACE_MS, GRACED, said, waited } from "../../../../support/mark_scenario.ts";
 import {
+  BENCH_LEASE_MS,
   BENCH_START_MS,
   type BenchDaemon,
   type BenchOptions,
@@ -660,6 +661,48 @@ onEach("the journal of a dead daemon stays for as long as one of its locks has t
   deepEqual(other.adopt("g")?.lost, []);
   bench.pass(1_000);
   ok(!other.holds(2, "g"));
+});
+
+onEach(
+  "[H-6] of the journals whose graces are over the latest 32 stay, and the operator is told",
+  (saves) => {
+    using bench = new StoreBench();
+    for (let run = 0; run < 34; run++) {
+      const daemon = bench.daemon(saves);
+      holdLong(bench, daemon, `http${run}`);
+      daemon.kill();
+      bench.nowMs += 1;
+    }
+    const next = bench.daemon(saves);
+    equal(next.adopt("unknown"), undefined);
+    deepEqual(next.reports, []);
+    passMinutes(bench, next);
+    bench.pass(BENCH_LEASE_MS / 2);
+    ok(next.reports.some((report) => report === "store.locks_dropped"), `${next.reports}`);
+    const gone = Array.from({ length: 34 }, (_, run) => run).filter((run) => !next.adopt(`http${run}`));
+    // On NFS it is not noted when a daemon has ended.
+    if (saves.over === "nfs") equal(gone.length, 2);
+    else deepEqual(gone, [0, 1]);
+  },
+);
+
+Deno.test("[H-6] [I-12] a journal of more than 32 MiB stays for its graces only, and smaller ones stay on", () => {
+  using bench = new StoreBench();
+  const [small, large] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
+  holdLong(bench, small, "small");
+  holdLong(bench, large, "large");
+  small.kill();
+  large.kill();
+  const path = bench.path(`${PRIVATE_DIRECTORY}/${journals(bench).sort()[1]}`);
+  // Blank lines are read faster than locks.
+  const line = new TextEncoder().encode(`${" ".repeat(2 ** 19)}\n`);
+  for (let count = 0; count < 64; count++) Deno.writeFileSync(path, line, { append: true });
+  const next = bench.daemon({ saves: true });
+  equal(next.refusal(1, "EX", { name: "large" }), "BUSY");
+  passMinutes(bench, next);
+  deepEqual([next.adopt("large"), next.reports], [undefined, ["store.locks_dropped"]]);
+  deepEqual(next.adopt("small")?.lost, []);
+  next.grant(2, "EX", { name: "large" });
 });
 
 onEach(
