@@ -1,4 +1,5 @@
 import { deepEqual, equal, match, throws } from "node:assert/strict";
+import process from "node:process";
 import { Words } from "../../../../client/cli/command.ts";
 import { COMMANDS } from "../../../../client/cli/commands.ts";
 import { readServers, SERVER_DEFAULT } from "../../../../client/cli/session.ts";
@@ -14,15 +15,14 @@ function read(settings: string, ...args: readonly string[]) {
   Deno.writeTextFileSync(`${home.path}/.config/distrilock/client.env`, settings.replaceAll("~", home.path));
   Deno.writeTextFileSync(`${home.path}/key`, "s3cret\n");
   Deno.writeTextFileSync(`${home.path}/ca.pem`, "PEM");
-  const names = ["HOME", "DISTRILOCK_SERVER"] as const;
-  const before = names.map((name) => Deno.env.get(name));
-  Deno.env.set("HOME", home.path);
-  Deno.env.delete("DISTRILOCK_SERVER");
+  // Not the real environment: tests in other threads start programs with that.
+  const { env } = process;
+  process.env = { HOME: home.path };
   try {
     const { addresses, accessKey, ca } = readServers(new Words(["x", ...args], WHO));
     return { addresses: addresses.map(({ href }) => href), accessKey: accessKey(), ca: ca?.() };
   } finally {
-    names.forEach((name, index) => before[index] === undefined || Deno.env.set(name, before[index]));
+    process.env = env;
   }
 }
 
