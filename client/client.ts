@@ -167,10 +167,18 @@ export class Requester {
           throw new LockTimeoutError({ ...error, code: "TIMEOUT", message: error.message });
         }
         // It ended before its caller heard of it: during an outage ([P-25]), or by `releaseAll`.
-        if (error.code === "NOT_HELD" && !(error instanceof LockLostError)) continue;
+        if (error.code === "NOT_HELD" && !(error instanceof LockLostError)) {
+          if (!isWaiting || left() !== 0) continue;
+          throw new LockTimeoutError({
+            code: "TIMEOUT",
+            message: `Cannot lock within ${wait} ms`,
+            cause: error,
+          });
+        }
         // A wait goes on that an outage has ended: the store may be away for longer than its session lived.
         if (hasMoved && error.code === "STORE_UNAVAILABLE" && leftMs !== 0) {
-          await keepingAlive(clock, pause(clock, backoffMs(failures++, Math.random()), signal));
+          const pauseMs = Math.min(backoffMs(failures++, Math.random()), left() ?? Infinity);
+          await keepingAlive(clock, pause(clock, pauseMs, signal));
           continue;
         }
         // The session or its server has ended: another one can be asked.

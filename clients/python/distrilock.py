@@ -333,7 +333,7 @@ class Client:
             except LockError as error:
                 # A wait goes on that an outage has ended: the store may be away for longer than its session lived.
                 if has_moved and error.code == "STORE_UNAVAILABLE" and not taken and _now() < until:
-                    time.sleep(_backoff(failures))
+                    time.sleep(max(0, min(_backoff(failures), until - _now())))
                     failures += 1
                     continue
                 # Decided by the end of its session, or of its server: the next one is asked. Or it ended while
@@ -345,7 +345,7 @@ class Client:
                 is_over = is_past and isinstance(error, (ServerGone, LockLost))
                 if self._is_closed or not (session.is_draining or is_over or is_unknown):
                     raise
-                if _now() >= until + ANSWER_SECONDS:
+                if _now() >= until + (0 if wait else ANSWER_SECONDS):
                     raise LockTimeout(str(error), "TIMEOUT") from error
                 if is_over:
                     taken.clear()

@@ -1272,6 +1272,13 @@ class SeveralDaemonsTest(unittest.TestCase):
                 finally:
                     client.who("a")  # The second server waits for a connection.
 
+    def test_wait_that_ran_out_without_a_connection_is_not_sent_again(self) -> None:
+        with FakeServer({}) as server:
+            server.before["acquire"] = lambda: time.sleep(0.1) or "NOT_HELD"
+            with distrilock.connect(server.url) as client:
+                self.assertRaises(distrilock.LockTimeout, client.acquire, "a", wait=0.05)
+            self.assertEqual([server.heard.get() for _ in range(3)], ["hello", "acquire", "bye"])
+
     def test_loss_says_that_the_server_that_is_left_refuses_the_access_key(self) -> None:
         with FakeServer({"grace": 1_500, "secret": "x"}) as one, FakeServer({}) as two:
             two.before["hello"] = lambda: "UNAUTHENTICATED"

@@ -933,7 +933,7 @@ Deno.test("[I-5] [P-25] Client sends again what was not answered before anybody 
 for (
   const { options, leftMs, code, outcome } of [
     { options: {}, leftMs: undefined, code: undefined, outcome: "granted" },
-    { options: { wait: 500 }, leftMs: 0, code: "BUSY", outcome: "TIMEOUT" },
+    { options: { wait: 800 }, leftMs: 200, code: "TIMEOUT", outcome: "TIMEOUT" },
     { options: { wait: 0 }, leftMs: 0, code: "BUSY", outcome: "BUSY" },
     { options: { every: 60_000 }, leftMs: undefined, code: "DONE", outcome: "DONE" },
   ] as const
@@ -955,6 +955,20 @@ for (
     equal(await acquiring, outcome);
   });
 }
+
+Deno.test("[I-17] Client.acquire does not ask again for a lock whose wait ran out while it was away", async () => {
+  const opened = await openGraceful();
+  const acquiring = opened.client.acquire("a", { wait: 500 }).catch(({ code }) => code);
+  opened.server.take("acquire");
+  opened.server.cut();
+  await resumeWith(opened, {});
+  await opened.clock.advance(2_000);
+  const { server } = opened.network;
+  server.refuse(server.take("acquire").id, "NOT_HELD");
+  await opened.clock.advance(500);
+  equal(await stateOf(acquiring), "fulfilled");
+  equal(await acquiring, "TIMEOUT");
+});
 
 Deno.test("Client.close says bye, so that a session with a grace ends at once", async () => {
   const opened = await openGraceful();
