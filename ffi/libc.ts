@@ -354,12 +354,8 @@ export class Libc implements FileCalls, PollCalls, Disposable {
       const found = this.#call.getsockname(fd, address, Uint32Array.of(ADDRESS_BYTES));
       if (found === -1 || view.getUint16(2) !== port) continue;
       if (![AF_INET, AF_INET6].includes(view.getUint16(0, true))) continue;
-      const options = [...KEEP_ALIVE, [IPPROTO_TCP, TCP_NODELAY, 1], [
-        IPPROTO_TCP,
-        TCP_USER_TIMEOUT,
-        deafMs,
-      ]] as const;
-      return options.every(([level, option, value]) =>
+      const more = [[IPPROTO_TCP, TCP_NODELAY, 1], [IPPROTO_TCP, TCP_USER_TIMEOUT, deafMs]] as const;
+      return [...KEEP_ALIVE, ...more].every(([level, option, value]) =>
         this.#call.setsockopt(fd, level, option, Int32Array.of(value), 4) === 0
       );
     }

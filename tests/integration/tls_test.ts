@@ -16,6 +16,7 @@ import {
   forgeCertificates,
   hasOpenssl,
   makeCertificates,
+  selfSigned,
   startTlsDaemon,
 } from "../support/certificates.ts";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
@@ -131,6 +132,26 @@ Deno.test({
       calls.close();
       equal(heard, "");
     }
+  },
+});
+
+Deno.test({
+  name: "a client on Deno says what is wrong with a certificate of a plain openssl req -x509",
+  ignore,
+  async fn() {
+    using files = temporaryDirectory();
+    const made = makeCertificates(files.path, "right");
+    const cert = selfSigned(files.path, made);
+    await using daemon = await startDaemon(`${files.path}/locks`, [
+      "--tls-cert",
+      cert,
+      "--tls-key",
+      made.key,
+    ]);
+    const connecting = connect(`distrilocks://localhost:${daemon.tcpPort}`, {
+      ca: Deno.readTextFileSync(cert),
+    });
+    await rejects(connecting, /want a certificate with subjectAltName and basicConstraints=CA:FALSE/);
   },
 });
 

@@ -5,9 +5,13 @@
  * @module
  */
 import { equal, match } from "node:assert/strict";
+import { once } from "node:events";
+import type { AddressInfo } from "node:net";
+import { createServer } from "node:tls";
 import { fileURLToPath } from "node:url";
 import { type ConnectOptions, connectWith } from "../../client/connect.ts";
 import type { TransportEvents } from "../../client/transport/transport.ts";
+import { forgeCertificates, hasOpenssl, makeCertificates } from "../support/certificates.ts";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";
 import { suiteForProcesses } from "./bundles.ts";
@@ -96,37 +100,93 @@ Deno.test({
   },
 });
 
+/** Writes a program that imports `connect`, and returns a function for each runtime that runs it. */
+function onEveryRuntime(name: string, text: string, env: Record<string, string> = {}) {
+  const cwd = project!.path;
+  Deno.writeTextFileSync(`${cwd}/${name}.mjs`, `import { connect } from "@distrilock/client";${text}`);
+  const runtimes = [[deno, "run", "-A", "--quiet"], [node20], [node24], [bun]];
+  return runtimes.flatMap(([program, ...words]) => {
+    if (program === undefined) return [];
+    const run = (...args: string[]) =>
+      runProgram(program, [...words as string[], `${name}.mjs`, ...args], { cwd, env });
+    return [(...args: string[]) => within(`the end of ${program}`, run(...args))];
+  });
+}
+
 /** Ends without closing its client, once a lock was granted for which it had to wait. */
 const LEAVING = `
-const client = await connect(process.argv.at(-1), { name: "leaving", unref: true });
+const [url, ca] = process.argv.slice(2);
+const client = await connect(url, { name: "leaving", unref: true, ...(ca && { ca }) });
 const lock = await client.acquire("a");
 console.log(lock.held);`;
 
-Deno.test("a process whose client has unref waits for its answers, and ends without closing it", async () => {
-  using directory = temporaryDirectory();
-  await using running = await startDaemon(directory.path);
-  const holder = await connectWith(running.url, {}, {});
-  const mod = new URL("../../client/mod.ts", import.meta.url).href;
-  await Deno.writeTextFile(`${directory.path}.mjs`, `import { connect } from "${mod}";${LEAVING}`);
-  await Deno.writeTextFile(
-    `${project!.path}/leaving.mjs`,
-    `import { connect } from "@distrilock/client";${LEAVING}`,
-  );
-  const runs = [
-    [deno, "run", "-A", "--quiet", `${directory.path}.mjs`],
-    ...[node20, node24, bun].flatMap((program) =>
-      program === undefined ? [] : [[program, `${project!.path}/leaving.mjs`]]
-    ),
-  ];
-  for (const [program = "", ...words] of runs) {
-    const lock = await holder.acquire("a");
-    const leaving = runProgram(program, [...words, running.url], { cwd: project!.path });
-    await eventually("it waits", async () => (await holder.who("a")).waitingCount === 1);
-    await lock.release();
-    equal(await within(`the end of ${program}`, leaving), "true\n");
+const openssl = hasOpenssl();
+
+for (const tls of [false, true]) {
+  const name = "a process whose client has unref waits for its answers, and ends without closing it";
+  Deno.test({ name: tls ? `${name}, over TLS` : name, ignore: tls && !openssl }, async () => {
+    using files = temporaryDirectory();
+    const made = tls ? makeCertificates(files.path, "right") : undefined;
+    const flags = made ? ["--tls-cert", made.cert, "--tls-key", made.key] : [];
+    await using running = await startDaemon(`${files.path}/locks`, flags);
+    const url = made ? `distrilocks://localhost:${running.tcpPort}` : running.url;
+    const ca = made && Deno.readTextFileSync(made.ca);
+    await using holder = await connectWith(url, ca ? { ca } : {}, {});
+    for (const run of onEveryRuntime("leaving", LEAVING)) {
+      const lock = await holder.acquire("a");
+      const leaving = run(url, ca ?? "");
+      await eventually("it waits", async () => (await holder.who("a")).waitingCount === 1);
+      await lock.release();
+      equal(await leaving, "true\n");
+    }
+  });
+}
+
+/** Tries each address, and prints the errors. */
+const TRYING = `
+const [ca, ...urls] = process.argv.slice(2);
+for (const url of urls) {
+  await connect(url, { ca, accessKey: "secret", connectTimeoutMs: 1000 }).catch(({ message }) => console.log(message));
+}`;
+
+Deno.test({
+  name:
+    "a client tells a server with a forged certificate nothing, whatever NODE_TLS_REJECT_UNAUTHORIZED says",
+  ignore: !openssl,
+  async fn() {
+    using files = temporaryDirectory();
+    await using servers = new AsyncDisposableStack();
+    const right = makeCertificates(files.path, "right");
+    const [ca, key] = [Deno.readTextFileSync(right.ca), Deno.readTextFileSync(right.key)];
+    const urls: string[] = [];
+    let heard = "";
+    for (const cert of forgeCertificates(files.path, "right", right)) {
+      const server = servers.use(createServer({ cert, key }, (socket) => {
+        socket.on("error", () => {}).on("data", (bytes) => (heard += bytes, socket.destroy()));
+      }));
+      await once(server.listen(0, "127.0.0.1"), "listening");
+      urls.push(`distrilocks://localhost:${(server.address() as AddressInfo).port}`);
+    }
+    for (const run of onEveryRuntime("trying", TRYING, { NODE_TLS_REJECT_UNAUTHORIZED: "0" })) {
+      const errors = (await run(ca, ...urls)).trim().split("\n");
+      equal(heard, "");
+      equal(
+        errors.filter((error) => /^Cannot connect to .*certificate/.test(error)).length,
+        urls.length,
+        `${errors}`,
+      );
+    }
+  },
+});
+
+Deno.test("a process ends when it has given up a server that does not answer its TLS handshake", async () => {
+  // The kernel accepts the connections.
+  using listener = Deno.listen({ hostname: "127.0.0.1", port: 0 });
+  const program =
+    `await connect(process.argv[2], { connectTimeoutMs: 300 }).catch(({ code }) => console.log(code));`;
+  for (const run of onEveryRuntime("hanging", program)) {
+    equal(await run(`distrilocks://127.0.0.1:${listener.addr.port}`), "UNREACHABLE\n");
   }
-  await Deno.remove(`${directory.path}.mjs`);
-  await holder.close();
 });
 
 Deno.test({

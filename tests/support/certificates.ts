@@ -52,10 +52,7 @@ export function makeCertificates(folder: string, name: string, days = 2): Certif
   const path = (ending: string) => `${folder}/${name}${ending}`;
   const [ca, cert, key] = [path("-ca.pem"), path("-cert.pem"), path("-key.pem")];
   const [caKey, request, extensions] = [path("-ca-key.pem"), path(".csr"), path(".ext")];
-  Deno.writeTextFileSync(
-    extensions,
-    `${NAMES}\nbasicConstraints=CA:FALSE\n`,
-  );
+  Deno.writeTextFileSync(extensions, `${NAMES}\nbasicConstraints=CA:FALSE\n`);
   run("req", "-x509", ...NEW_KEY, "-keyout", caKey, "-out", ca, ...DAYS, "-subj", `/CN=${name} authority`);
   run("req", ...NEW_KEY, "-keyout", key, "-out", request, "-subj", `/CN=${name}`);
   const signed = ["-CA", ca, "-CAkey", caKey, "-CAcreateserial", "-extfile", extensions];
@@ -72,23 +69,27 @@ export function forgeCertificates(folder: string, name: string, server: Certific
   const [ca, caKey, request] = [path("-ca.pem"), path("-ca-key.pem"), path(".csr")];
   run("req", "-x509", ...NEW_KEY, "-keyout", caKey, "-out", ca, ...DAYS, "-subj", `/CN=${name} authority`);
   run("req", "-new", "-key", server.key, "-out", request, "-subj", "/CN=localhost");
-  // In the second, a BOOLEAN is not encoded as DER wants it.
-  Deno.writeTextFileSync(path(".ext"), `${NAMES}\n2.5.29.19=DER:30:03:01:01:01\n`);
-  return [[], ["-extfile", path(".ext")]].map((extensions) => {
-    const { stdout } = run(
-      "x509",
-      "-req",
-      "-in",
-      request,
-      "-CA",
-      ca,
-      "-CAkey",
-      caKey,
-      ...DAYS,
-      ...extensions,
-    );
+  const sign = (by: string, key: string, extensions?: string) => {
+    if (extensions !== undefined) Deno.writeTextFileSync(path(".ext"), extensions);
+    const more = extensions === undefined ? [] : ["-extfile", path(".ext")];
+    const { stdout } = run("x509", "-req", "-in", request, "-CA", by, "-CAkey", key, ...DAYS, ...more);
     return new TextDecoder().decode(stdout);
-  });
+  };
+  const version1 = sign(ca, caKey);
+  Deno.writeTextFileSync(path("-between.pem"), version1);
+  return [
+    version1,
+    sign(path("-between.pem"), server.key, NAMES) + version1,
+    // A BOOLEAN is not encoded as DER wants it.
+    sign(ca, caKey, `${NAMES}\n2.5.29.19=DER:30:03:01:01:01`),
+  ];
+}
+
+/** Makes a certificate as a plain `openssl req -x509` does, an authority that signed itself: its path. */
+export function selfSigned(folder: string, { key }: Certificates): string {
+  const path = `${folder}/self-signed.pem`;
+  run("req", "-x509", "-key", key, "-out", path, ...DAYS, "-subj", "/CN=localhost", "-addext", NAMES);
+  return path;
 }
 
 function run(...args: string[]): Deno.CommandOutput {
