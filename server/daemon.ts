@@ -30,7 +30,7 @@ import { Timers } from "./base/deadlines.ts";
 import { type DescriptorPlan, type Limits, planDescriptors, planLocks } from "./base/limits.ts";
 import { type Log, type LogFields, Throttle, throttledLog } from "./base/log.ts";
 import { randomText } from "./base/random_text.ts";
-import { orSay } from "./base/system_error.ts";
+import { orSay, TlsFilesError } from "./base/system_error.ts";
 import { type Config, listeningWarnings } from "./config/config.ts";
 import { isLoopback } from "./config/options.ts";
 import type { Dialects } from "./dialect/conversation.ts";
@@ -681,11 +681,6 @@ function makeDialects(
   };
 }
 
-/** Files that are unusable for TLS. */
-export class TlsFilesError extends Error {
-  override readonly name = "TlsFilesError";
-}
-
 /**
  * Reads the TLS files; returns undefined when TLS is off. Throws a {@link TlsFilesError} that says what is
  * wrong with them. Calls `onOutOfDate` for a certificate that has expired, or is not valid yet.
@@ -710,8 +705,7 @@ export function readTlsFiles(
     return credentials;
   } catch (error) {
     if (!(error instanceof Error)) throw error;
-    const files = `${JSON.stringify(tlsCert)} and ${JSON.stringify(tlsKey)}`;
-    throw new TlsFilesError(`Cannot speak TLS with ${files}: ${error.message}`, { cause: error });
+    throw new TlsFilesError([tlsCert, tlsKey], error);
   }
 }
 

@@ -1,5 +1,5 @@
 /**
- * Errors of the operating system.
+ * Errors of the operating system, and of files for TLS.
  *
  * @module
  */
@@ -24,5 +24,23 @@ export function orSay<T>(what: string, work: () => T): T {
     const { code } = error as { readonly code?: unknown };
     const advice = code === "EACCES" ? "; if another user, such as root, has made it, want chown" : "";
     throw Object.assign(new Error(`${what}: ${error.message}${advice}`, { cause: error }), { code });
+  }
+}
+
+/** What to do, by the words of the runtime: it has no codes for these. */
+const TLS_ADVICE = [
+  [/UnsupportedCertVersion/, "want a certificate of version 3, which has extensions (openssl x509 -extfile)"],
+  [/KeyMismatch/, "the key is not that of the certificate"],
+  [/No keys found/, "want a key in PEM without a passphrase"],
+] as const;
+
+/** Files that are unusable for TLS. */
+export class TlsFilesError extends Error {
+  override readonly name = "TlsFilesError";
+
+  constructor(paths: readonly string[], cause: Error) {
+    const files = paths.map((path) => JSON.stringify(path)).join(" and ");
+    const [, why = cause.message] = TLS_ADVICE.find(([words]) => words.test(cause.message)) ?? [];
+    super(`Cannot speak TLS with ${files}: ${why}`, { cause });
   }
 }

@@ -14,9 +14,9 @@ import { Libc, LibcUnavailableError, unixAddress, UnsupportedPlatformError } fro
 import { SYSTEM_CLOCK } from "../base/clock.ts";
 import { LimitsError } from "../base/limits.ts";
 import { createLog, LineWriter, type Log, type LogFields, type LogOptions } from "../base/log.ts";
-import { isOfSystem } from "../base/system_error.ts";
+import { isOfSystem, TlsFilesError } from "../base/system_error.ts";
 import { type Config, managedCluster, readConfig } from "../config/config.ts";
-import { Daemon, type DaemonOptions, TlsFilesError } from "../daemon.ts";
+import { Daemon, type DaemonOptions } from "../daemon.ts";
 import { UnfitDirectoryError } from "../doctor/directory.ts";
 import { createApp } from "../http/routes.ts";
 import { checkProgram, MemberDirectory } from "../managed/etcd_process.ts";

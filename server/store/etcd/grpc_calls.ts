@@ -335,7 +335,8 @@ type Ask<T> = (endpoint: Endpoint, options: CallOptions) => Promise<T>;
 
 /** Makes the services of one member, and the connection to it. */
 function endpointOf(url: string, options: ClusterOptions, interceptors: Interceptor[]) {
-  const createConnection = (place: URL) => new DenoTlsStream(() => connectSecurely(place, options));
+  const createConnection = (place: URL) =>
+    new DenoTlsStream(() => connectSecurely(place, options)).on("error", (error) => TLS_ERRORS.add(error));
   const secured = url.startsWith("https:") ? { createConnection } : {};
   const pings = {
     pingIntervalMs: PING_INTERVAL_MS,
@@ -564,16 +565,19 @@ export function deferDestroyOnGoaway(session: Http2Session): void {
   session.on("goaway", () => void (session.destroy = destroy));
 }
 
+/** The errors of connections with TLS. */
+const TLS_ERRORS = new WeakSet<Error>();
+
 /**
  * Keeps the process alive when the runtime's sockets report an error on a closed connection. The HTTP/2
  * client has removed its listeners by then, so a failed write or a late TLS alert is an uncaught error. Such
- * an error is recognised by its stack alone: all its frames are of the runtime's sockets.
+ * an error without TLS is recognised by its stack alone: all its frames are of the runtime's sockets.
  */
 function ignoreLostConnections(event: ErrorEvent): void {
   const { stack } = (event.error ?? {}) as { readonly stack?: string };
   const frames = stack?.split("\n").filter((line) => /^\s+at /.test(line)) ?? [];
   const isOfSockets = frames.length > 0 && frames.every((frame) => frame.includes("ext:deno_node/internal"));
-  if (isOfSockets) event.preventDefault();
+  if (isOfSockets || TLS_ERRORS.has(event.error)) event.preventDefault();
 }
 
 /** The codes after which a call was certainly not carried out. */

@@ -7,7 +7,7 @@ import { type Libc, readKernelText } from "../../../ffi/libc.ts";
 import type { Limits } from "../../base/limits.ts";
 import type { Log } from "../../base/log.ts";
 import { randomText } from "../../base/random_text.ts";
-import { orSay } from "../../base/system_error.ts";
+import { orSay, TlsFilesError } from "../../base/system_error.ts";
 import type { Config } from "../../config/config.ts";
 import { examineCluster } from "../../doctor/etcd.ts";
 import { sentence } from "../../doctor/finding.ts";
@@ -81,8 +81,8 @@ export function openCluster(
 }
 
 /**
- * Reads the addresses and credentials of the configured cluster. Throws an error of the operating system. The
- * files are read again when their content is needed.
+ * Reads the addresses and credentials of the configured cluster. Throws a {@link TlsFilesError}, or an error
+ * of the operating system. The files are read again when their content is needed.
  */
 export function clusterOptions(config: Config, callMs: number, log?: Log): ClusterOptions {
   const { etcd, etcdCa, etcdCert, etcdKey, etcdUser: name, etcdPasswordFile } = config;
@@ -99,9 +99,13 @@ export function clusterOptions(config: Config, callMs: number, log?: Log): Clust
       return text;
     });
   };
-  const readTls = () => ({ ca: read(etcdCa), cert: read(etcdCert), key: read(etcdKey) });
-  const tls = renewable(readTls, { check: checkTls, log });
-  const password = renewable(() => read(etcdPasswordFile) ?? "", { log });
+  const readTls = () => {
+    const texts = { ca: read(etcdCa), cert: read(etcdCert), key: read(etcdKey) };
+    checkTls(texts, [etcdCa, etcdCert, etcdKey].filter((path) => path !== null));
+    return texts;
+  };
+  const tls = renewable(readTls, log);
+  const password = renewable(() => read(etcdPasswordFile) ?? "", log);
   return { endpoints: etcd ?? [], callMs, tls, ...(name === null ? {} : { user: { name, password } }) };
 }
 
@@ -109,17 +113,12 @@ export function clusterOptions(config: Config, callMs: number, log?: Log): Clust
  * Reads credentials, now and with each call of the returned function. That returns the former ones, and logs
  * why, when the present ones cannot be read or used: a renewal may be half done.
  */
-function renewable<T>(
-  read: () => T,
-  { check, log }: { readonly check?: (present: T) => void; readonly log: Log | undefined },
-): () => T {
+function renewable<T>(read: () => T, log: Log | undefined): () => T {
   let last = read();
   let problem: string | undefined;
   return () => {
     try {
-      const present = read();
-      check?.(present);
-      last = present;
+      last = read();
       problem = undefined;
     } catch (error) {
       if (!(error instanceof Error)) throw error;
@@ -132,7 +131,12 @@ function renewable<T>(
 }
 
 /** Throws for invalid PEM texts, and for a key that does not fit its certificate. */
-function checkTls({ ca, cert, key }: TlsTexts): void {
+function checkTls({ ca, cert, key }: TlsTexts, paths: readonly string[]): void {
+  if (paths.length === 0) return;
   const shown = cert !== undefined && key !== undefined ? { cert, key } : {};
-  Deno.createHttpClient({ caCerts: ca === undefined ? [] : [ca], ...shown }).close();
+  try {
+    Deno.createHttpClient({ caCerts: ca === undefined ? [] : [ca], ...shown }).close();
+  } catch (error) {
+    throw error instanceof Error ? new TlsFilesError(paths, error) : error;
+  }
 }

@@ -11,6 +11,7 @@ import { EtcdFault, put } from "../../../server/store/etcd/calls.ts";
 import { GrpcCalls } from "../../../server/store/etcd/grpc_calls.ts";
 import { Follower, Mirror } from "../../../server/store/etcd/mirror.ts";
 import { Layout } from "../../../server/store/etcd/entries.ts";
+import { startCommand } from "../../support/command.ts";
 import { startDaemonProcess, temporaryDirectory } from "../../support/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../../support/etcd_cluster.ts";
 import { eventually, within } from "../../support/eventually.ts";
@@ -129,6 +130,69 @@ Deno.test({
       const calls = new GrpcCalls({ endpoints: [cluster.urls], callMs: 2_000, tls: () => tls });
       await rejects(calls.transact(WRITE), EtcdFault);
       calls.close();
+    }
+  },
+});
+
+Deno.test({
+  name: "a daemon whose certificate etcd refuses, so that its connections break, lives on and says so",
+  ignore: NO_ETCD !== undefined || NO_OPENSSL,
+  async fn() {
+    using directory = temporaryDirectory();
+    const { path } = directory;
+    makeCertificates(path);
+    const { cluster, flags } = await startSecured(path);
+    await using _cluster = cluster;
+    await using daemon = await startDaemonProcess(path, flags.slice(0, 4));
+    const says = () => daemon.log.some(({ finding }) => /--etcd-cert and --etcd-key fit/.test(`${finding}`));
+    await eventually("it names the flags", says, 30_000);
+  },
+});
+
+Deno.test({
+  name: "a daemon does not start with a certificate for etcd that it cannot show, and says why",
+  ignore: NO_OPENSSL,
+  async fn() {
+    using directory = temporaryDirectory();
+    const { path } = directory;
+    makeCertificates(path);
+    openssl(path, "x509 -req -in request.pem -CA ca.pem -CAkey ca.key -out version1.pem");
+    openssl(path, "pkey -in key.pem -aes128 -passout pass:word -out locked.key");
+    for (
+      const [cert, key, reason] of [
+        ["version1.pem", "key.pem", /want a certificate of version 3/],
+        ["cert.pem", "ca.key", /the key is not that of the certificate/],
+        ["cert.pem", "locked.key", /want a key in PEM without a passphrase/],
+      ] as const
+    ) {
+      const etcd = [
+        "--etcd",
+        "https://127.0.0.1:1",
+        "--etcd-cert",
+        `${path}/${cert}`,
+        "--etcd-key",
+        `${path}/${key}`,
+      ];
+      const own = [
+        "--directory",
+        `${path}/locks`,
+        "--tls-cert",
+        `${path}/${cert}`,
+        "--tls-key",
+        `${path}/${key}`,
+      ];
+      for (const flags of [etcd, own]) {
+        await using daemon = startCommand("", [
+          "serve",
+          "--address",
+          "127.0.0.1:0",
+          "--http-address",
+          "off",
+          ...flags,
+        ]);
+        equal((await within("the daemon ends", daemon.status)).code, 69);
+        match(daemon.errors, reason);
+      }
     }
   },
 });
