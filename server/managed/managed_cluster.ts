@@ -114,6 +114,8 @@ export function memberArguments(cluster: ManagedCluster, { state, members }: Sta
     // Every lock leaves history, which is never read: 200 bytes, but one client can leave megabytes a second.
     "auto-compaction-mode": "periodic",
     "auto-compaction-retention": "1m",
+    // It would let a web page of any site, in a browser on this host, read and delete all locks.
+    "enable-grpc-gateway": "false",
     "logger": "zap",
     // Not by the name `stderr`: once the daemon is dead, and nobody reads that, the next line would end a
     // program in Go, but for lines on a descriptor above 2 (os/signal, "SIGPIPE").

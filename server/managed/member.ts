@@ -360,6 +360,10 @@ export async function join(
     try {
       members = await membership.list();
       const former = members.find(({ peerUrls }) => peerUrls.includes(ours));
+      // The second of two that was added and never ran: without it there is no majority that could remove it.
+      if (former?.name === "" && members.length === 2) {
+        return members.flatMap((member) => initialMembers(cluster, member));
+      }
       if (former) await membership.remove(former.id);
       return (await membership.add(ours)).flatMap((member) => initialMembers(cluster, member));
     } catch (error) {

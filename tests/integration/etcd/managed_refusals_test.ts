@@ -4,11 +4,12 @@
  * @module
  */
 import { deepEqual, equal, match, ok } from "node:assert/strict";
+import { connect } from "../../../client/mod.ts";
 import { startCommand } from "../../support/command.ts";
 import { temporaryDirectory } from "../../support/daemon.ts";
 import { NO_ETCD } from "../../support/etcd_cluster.ts";
 import { within } from "../../support/eventually.ts";
-import { ManagedHosts } from "../../support/managed_hosts.ts";
+import { ManagedHost, ManagedHosts } from "../../support/managed_hosts.ts";
 
 const LONG_MS = 30_000;
 const ignore = NO_ETCD !== undefined;
@@ -77,6 +78,34 @@ Deno.test({
     const [envCode, envMessage] = await fail([...flags, "--bootstrap"], { ETCD_NAME: "x" });
     equal(envCode, 69);
     match(String(envMessage), /^distrilock: Cannot run etcd: .*ETCD_NAME/);
+  },
+});
+
+Deno.test({
+  name: "a cluster of one host grows though the first start of the second fails; no web page can use it",
+  ignore,
+  async fn() {
+    using place = temporaryDirectory();
+    await using cluster = new ManagedHosts(place.path, 3);
+    const [{ directory, self, tcpPort }, second] = cluster.hosts as [ManagedHost, ManagedHost];
+    await using first = new ManagedHost(`${directory}-alone`, self, tcpPort, ["--etcd-managed", self]);
+    await first.start("--bootstrap");
+    // etcd's JSON gateway would answer a page of any site.
+    const response = await fetch(`http://${first.self}/v3/kv/range`, {
+      method: "POST",
+      body: `{"key":"AA=="}`,
+    });
+    await response.body?.cancel();
+    equal(response.status, 404);
+    const flags = ["--etcd-managed", cluster.members, "--etcd-self", second.self];
+    const [code, message] = await fail([...flags, "--etcd-data", `${second.directory}/data`], {
+      ETCD_NAME: "x",
+    });
+    equal(code, 69);
+    match(String(message), /^distrilock: Cannot run etcd: .*ETCD_NAME/);
+    await second.start();
+    await using client = await connect(second.url);
+    equal((await within("a lock", client.acquire("a"), LONG_MS)).guarantee, "quorum");
   },
 });
 
