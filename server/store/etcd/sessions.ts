@@ -204,6 +204,8 @@ export class EtcdSessions {
   /** Those that have ended here, and not yet in etcd. */
   readonly #ending = new Set<SessionId>();
   readonly #byLease = new Map<number, EtcdSession>();
+  /** While etcd refuses to open sessions: the one that tries again for all, which may be thousands. */
+  #trying: EtcdSession | undefined;
   /** When the next session may have to be suspended, or given up. */
   #checkDueMs = Infinity;
 
@@ -260,6 +262,10 @@ export class EtcdSessions {
     session.validUntilMs = session.reliedUntil(firstMs);
     for (let attempt = 0;; attempt++) {
       if (session.stage !== "opening" || this.#work.isClosed) return;
+      if (attempt > 0 && this.#trying !== session && this.#trying?.stage === "opening") {
+        await this.#work.rest(attempt);
+        continue;
+      }
       try {
         const sentMs = clock.now();
         const ttlS = Math.ceil((leaseMs + graceMs) / 1_000);
@@ -273,6 +279,7 @@ export class EtcdSessions {
           then: [put(key, this.#textOf(session), session.lease)],
           otherwise: [get(key)],
         }, session.caller);
+        this.#trying = undefined;
         session.epoch = outcome.succeeded ? outcome.revision : outcome.answers[0]?.entries[0]?.modified ?? 0;
         // It may have ended meanwhile: #end waits for this.
         if (session.stage !== "opening") return;
@@ -283,7 +290,8 @@ export class EtcdSessions {
         return this.#renewed(session.lease, aliveMs);
       } catch (error) {
         if (!(error instanceof EtcdFault)) throw error;
-        if (!error.ambiguous) log.error("etcd.refuses", { error: error.message });
+        if (!error.ambiguous && !this.#trying) log.error("etcd.refuses", { error: error.message });
+        if (!error.ambiguous && this.#trying?.stage !== "opening") this.#trying = session;
         if (error.reason === "no-space") this.noSpace = error;
         await this.#work.rest(attempt);
       }
@@ -305,8 +313,10 @@ export class EtcdSessions {
   /** Resolves like `ending`, which goes on, or after some seconds to why the session has not ended yet. */
   async #inTime(ending: Promise<Fault | undefined>): Promise<Fault | undefined> {
     const late = this.#work.pause(ANSWER_MS).then((): Fault => {
-      const message = "Cannot end the session yet: etcd does not answer; its locks are free once it does";
-      return { code: "STORE_UNAVAILABLE", message };
+      const why = this.noSpace
+        ? "etcd's database is full; its locks are free once there is room"
+        : "etcd does not answer; its locks are free once it does";
+      return { code: "STORE_UNAVAILABLE", message: `Cannot end the session yet: ${why}` };
     });
     return await Promise.race([this.#work.run(ending), late]);
   }

@@ -133,6 +133,21 @@ Deno.test("[I-4] EtcdStore leaves no lock of an acquire whose answer was lost ju
   deepEqual(stage.etcd.keys("t/h/x"), []);
 });
 
+Deno.test("EtcdStore: while etcd is full one session asks for all that wait to be opened, and then all open", async () => {
+  await using stage = new FakeEtcdStage({ daemons: 1 });
+  const asked: string[] = [];
+  stage.etcd.fate = ({ then }) => (asked.push(...JSON.stringify(then).match(/t\/s\/s\d+/) ?? []), "full");
+  for (let id = 0; id < 20; id++) {
+    stage.stores[0]!.openSession(`s${id}` as SessionId, undefined, 0, { graceMs: 60_000 });
+  }
+  const again = () => asked.filter((text, index) => asked.indexOf(text) < index);
+  await eventually("all have asked, and some again", () => new Set(asked).size === 20 && again().length >= 5);
+  deepEqual(new Set(again()).size, 1);
+  stage.etcd.fate = () => "fine";
+  await stage.settle();
+  deepEqual(stage.etcd.keys("t/s/").length, 20);
+});
+
 Deno.test("[I-15] EtcdStore leaves no lock and no wait of an acquire that filled etcd up, which etcd refuses and carries out", async () => {
   await using stage = new FakeEtcdStage();
   await playOnStores(stage, "a 1 EX z -> +a1\nb 1 EX y -> +b1");
