@@ -375,6 +375,8 @@ export class Journals implements SessionJournals {
     }
     if (!value) return true;
     if (lock !== null && !lines.has(id)) return false;
+    // There may be bytes enough, and no inode for the journal that is to replace this one.
+    if (this.#bytes > 2 * this.#bytesMax) return false;
     const bytes = new TextEncoder().encode(lineOf(entry));
     const written = this.#calls.write(this.#fd, bytes, this.#bytes);
     if (written < bytes.length) {

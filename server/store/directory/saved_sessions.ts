@@ -4,6 +4,7 @@
  *
  * @module
  */
+import { errnoName } from "../../../ffi/errno.ts";
 import type { Fault } from "../../../client/protocol/codes.ts";
 import type { ClientProfile } from "../../../client/protocol/messages.ts";
 import type { FileCalls } from "../../../ffi/file_calls.ts";
@@ -38,7 +39,7 @@ const COPIED_EVERY_MS = 1;
 
 /**
  * Returns the secret that the daemons of a directory share, one after the other: the keys of HTTP locks are
- * made with it. Creates it the first time. If there is no room for it, the secret is this daemon's alone.
+ * made with it. Creates it the first time. Throws an error of the operating system, as when there is no room.
  */
 export function secretOf(calls: FileCalls, directory: string): Uint8Array {
   const path = `${directory}/${PRIVATE_DIRECTORY}/secret`;
@@ -46,10 +47,15 @@ export function secretOf(calls: FileCalls, directory: string): Uint8Array {
   if (known) return known;
   const scratch = `${path}-${crypto.randomUUID()}`;
   const secret = crypto.getRandomValues(new Uint8Array(SECRET_BYTES));
-  const fd = calls.open(scratch, "open-or-create");
-  if (fd < 0) return secret;
+  const checked = (result: number) => {
+    if (result >= 0) return result;
+    const code = errnoName(-result);
+    throw Object.assign(new Error(`Cannot write ${path}: ${code}`), { code });
+  };
+  const fd = checked(calls.open(scratch, "open-or-create"));
   try {
-    if (calls.write(fd, secret, 0) < SECRET_BYTES || calls.sync(fd) < 0) return secret;
+    for (let at = 0; at < SECRET_BYTES;) at += checked(calls.write(fd, secret.subarray(at), at));
+    checked(calls.sync(fd));
     // Whole or not at all, and only one of two daemons that start.
     Deno.linkSync(scratch, path);
   } catch (error) {

@@ -1,5 +1,5 @@
 // What the next daemon of a directory makes of the journal of one that has ended.
-import { deepEqual, equal, ok } from "node:assert/strict";
+import { deepEqual, equal, ok, throws } from "node:assert/strict";
 import { existsSync } from "node:fs";
 import { ERRNO } from "../../../../../ffi/errno.ts";
 import { emptyStatus, type FileCalls } from "../../../../../ffi/file_calls.ts";
@@ -14,6 +14,7 @@ import { MARK_RETRY_MS, RUNS } from "../../../../../server/store/directory/grace
 import { PRIVATE_DIRECTORY } from "../../../../../server/store/directory/lock_files.ts";
 import { secretOf } from "../../../../../server/store/directory/saved_sessions.ts";
 import { MARK_SLOTS } from "../../../../../server/store/directory/record.ts";
+import { FaultyFiles } from "../../../../support/faulty_files.ts";
 import { friends } from "../../../../support/lock_model_parts.ts";
 import { convert, GRACE_MS, GRACED, said, waited } from "../../../../support/mark_scenario.ts";
 import {
@@ -1606,6 +1607,35 @@ Deno.test("[P-53] a holder that is back is told again that another daemon waits 
   one.store.tellOfWaiters("g" as SessionId);
   bench.until(() => yields() === 2, 2_000);
   equal(yields(), 2);
+});
+
+Deno.test("a daemon does not start with a secret for which there is no room", () => {
+  using bench = new StoreBench();
+  for (const kind of ["open", "write", "sync"] as const) {
+    const calls = new FaultyFiles(bench.libc);
+    calls.fail({ kind, errno: ERRNO.ENOSPC });
+    throws(() => secretOf(calls, bench.directory), /Cannot write .*secret: ENOSPC/);
+  }
+});
+
+Deno.test("[I-18] a journal that cannot be replaced for want of an inode does not grow without end", () => {
+  using bench = new StoreBench();
+  const one = bench.daemon({ saves: true });
+  one.grant(1, "EX", GRACED);
+  const open = one.calls.open.bind(one.calls);
+  one.calls.open = (path, mode) => path.includes("/journal-") ? -ERRNO.ENOSPC : open(path, mode);
+  const wanted = { names: ["y"], mode: "EX", waitMs: 0, reason: "r".repeat(2 ** 18) } as const;
+  for (let request = 2; request < 60; request++) {
+    one.store.acquire({ session: "g" as SessionId, request, ...wanted }, bench.nowMs);
+    one.work();
+    one.release(request, "g");
+    bench.pass(1_000);
+  }
+  ok(Deno.statSync(bench.path(`${PRIVATE_DIRECTORY}/${journals(bench)[0]}`)).size < 9 * 2 ** 20);
+  one.kill();
+  const other = bench.daemon({ saves: true });
+  deepEqual(other.adopt("g")?.lost, []);
+  ok(other.verified(1, "g"));
 });
 
 Deno.test("a secret that was not written whole is replaced", () => {
