@@ -485,7 +485,7 @@ export class HttpSession implements SessionListener {
       const refusal = sessions.refusal();
       if (refusal) throw new Refusal(refusal);
       turn(() => {
-        const isSaved = sessions.store.savesSessions && !sessions.refusal(wishedMs, caller.account);
+        const isSaved = sessions.store.savesSessions;
         const terms = { access: caller, transport: "http", ...(isSaved ? { graceMs: wishedMs, id } : {}) };
         this.#session = sessions.open(this, profile, terms);
       });

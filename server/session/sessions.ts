@@ -237,7 +237,8 @@ export class Sessions {
     { access, graceMs: wishedMs, transport = "tcp", id: wishedId, isVisit }: OpenOptions,
   ): Session | undefined {
     const graceMs = this.graceFor(wishedMs);
-    if (this.refusal(graceMs, access.account, isVisit)) return undefined;
+    // One of HTTP is never detached: its grace is for a restart, and its locks have a share of their own.
+    if (this.refusal(transport === "http" ? 0 : graceMs, access.account, isVisit)) return undefined;
     const { newId, newSecret } = this.#options;
     const id = wishedId as SessionId | undefined;
     // A session that has ended may have locks that are kept.

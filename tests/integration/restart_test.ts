@@ -132,7 +132,8 @@ Deno.test("[I-18] a job under distrilock lock survives restarts with one fencing
 
 Deno.test("[I-18] an HTTP lock is renewed and released at the next daemon, by its key alone", async () => {
   using directory = temporaryDirectory();
-  let daemon = await startDaemonProcess(directory.path);
+  // Also when there is no room for detached sessions, as after others have filled it.
+  let daemon = await startDaemonProcess(directory.path, ["--detached-sessions-max", "0"]);
   await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
   const ask = async (method: string, path: string, key = "", body?: object) => {
     const response = await fetch(`http://127.0.0.1:${daemon.httpPort}/v1/locks${path}`, {
