@@ -18,8 +18,8 @@
  * are buffers of the Libc, and written again by every call.
  *
  * Sources: fcntl_locking(2), open(2), pread(2), statx(2), fstatfs(2), getrlimit(2), clock_gettime(2),
- * errno(3); Linux `include/uapi/asm-generic/fcntl.h` and `include/uapi/linux/stat.h`; System V ABI for AMD64
- * § 3.2.3 and 3.5.7, Procedure Call Standard for AArch64 § 6.4.
+ * readdir(3), errno(3); Linux `include/uapi/asm-generic/fcntl.h` and `include/uapi/linux/stat.h`; System V
+ * ABI for AMD64 § 3.2.3 and 3.5.7, Procedure Call Standard for AArch64 § 6.4.
  *
  * @module
  */
@@ -51,6 +51,9 @@ const SYMBOLS = {
   statx: { parameters: ["i32", "buffer", "i32", "u32", "buffer"], result: "i32" },
   link: { parameters: ["buffer", "buffer"], result: "i32" },
   unlink: { parameters: ["buffer"], result: "i32" },
+  opendir: { parameters: ["buffer"], result: "pointer" },
+  readdir: { parameters: ["pointer"], result: "pointer" },
+  closedir: { parameters: ["pointer"], result: "i32" },
   fstatfs: { parameters: ["i32", "buffer"], result: "i32" },
   getrlimit: { parameters: ["i32", "buffer"], result: "i32" },
   setrlimit: { parameters: ["i32", "buffer"], result: "i32" },
@@ -94,6 +97,10 @@ const SAME_USER = 2 ** 32 - 1;
 const CREATE_TRIES = 100;
 /** `PATH_MAX`, including the closing zero. */
 const PATH_BYTES_MAX = 4096;
+
+/** In a `struct dirent`: the offsets of its length, which has 16 bits, and of its name. */
+const DIRENT_LENGTH_AT = 16;
+const DIRENT_NAME_AT = 19;
 
 const F_OFD_GETLK = 36;
 const F_OFD_SETLK = 37;
@@ -276,6 +283,26 @@ export class Libc implements FileCalls, PollCalls, Disposable {
     const owner = this.#ownerOf(`${path}/..`);
     if (owner) this.#give(fd, owner, DIRECTORY_MODE);
     return this.close(fd);
+  }
+
+  /**
+   * Yields the names in a directory, also `.` and `..`; an error ends them. Takes a descriptor until then, or
+   * until `return`. The runtime reads all at once, which takes seconds for a million.
+   */
+  *list(directory: string): Generator<string, void> {
+    const stream = this.#setPath(directory) ? this.#call.opendir(this.#path) : null;
+    if (stream === null) return;
+    const [bytes, decoder] = [new Uint8Array(PATH_BYTES_MAX), new TextDecoder()];
+    try {
+      for (let entry; (entry = this.#call.readdir(stream)) !== null;) {
+        this.#call.memcpy(bytes, entry, BigInt(DIRENT_NAME_AT));
+        const length = new DataView(bytes.buffer).getUint16(DIRENT_LENGTH_AT, true);
+        this.#call.memcpy(bytes, entry, BigInt(Math.min(length, bytes.length)));
+        yield decoder.decode(bytes.subarray(DIRENT_NAME_AT, bytes.indexOf(0, DIRENT_NAME_AT)));
+      }
+    } finally {
+      this.#call.closedir(stream);
+    }
   }
 
   /** Returns the properties of the file system of an open file or directory, or a negative error number. */

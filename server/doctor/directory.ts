@@ -23,7 +23,11 @@ import { type Finding, findings, sentence } from "./finding.ts";
 import { judgeNfs, type NfsTrialCalls, tryNfs } from "./nfs.ts";
 
 /** The calls of an examination. */
-export type ExaminationCalls = NfsTrialCalls & KernelTextCalls & LimitCalls & Pick<Libc, "fileSystem">;
+export type ExaminationCalls =
+  & NfsTrialCalls
+  & KernelTextCalls
+  & LimitCalls
+  & Pick<Libc, "fileSystem" | "list">;
 
 /** Options of an examination. */
 export interface ExaminationOptions {
@@ -456,12 +460,10 @@ const NEEDED = ["ledger", "roster", "secret", ""].map((name) => `${PRIVATE_DIREC
  * Checks the owners of the directory and the files in it, and tries to open them. Root can open all files, so
  * for root it checks whether the owner of the directory could.
  */
-function tryOwners(calls: FileCalls, directory: string): Finding[] {
+function tryOwners(calls: ExaminationCalls, directory: string): Finding[] {
   const own = Deno.statSync(directory);
-  const paths = [...NEEDED, ...journalsIn(directory)];
-  for (const { name, isFile } of Deno.readDirSync(directory)) {
-    if (isFile && name.endsWith(".lck") && paths.length < FILES_MAX) paths.push(name);
-  }
+  const lockFiles = calls.list(directory).take(FILES_MAX).filter((name) => name.endsWith(".lck"));
+  const paths = [...NEEDED, ...journalsIn(directory), ...lockFiles];
   const closed = paths.filter((path) => {
     const fd = calls.open(`${directory}/${path}`, "existing");
     if (fd >= 0) calls.close(fd);

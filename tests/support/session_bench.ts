@@ -53,6 +53,7 @@ export class SessionBench implements Disposable {
     const clock = { now: () => this.nowMs, wallMs: () => this.epochMs + this.nowMs };
     this.store = DirectoryStore.local({
       calls: this.#libc,
+      libc: this.#libc,
       directory: this.#directory,
       effects: (effect) => this.sessions.deliver(effect),
       clock,

@@ -170,7 +170,7 @@ export class BenchDaemon {
     if (options.over !== "nfs") {
       const { keepFiles = false, sole = false } = options;
       const onUnmarked = () => void this.reports.push("unmarked");
-      this.store = DirectoryStore.local({ ...common, calls, keepFiles, sole, onUnmarked, saving });
+      this.store = DirectoryStore.local({ ...common, calls, libc, keepFiles, sole, onUnmarked, saving });
       return;
     }
     const lookAt = (path: string) => void (mounts && libc.close(libc.openForReading(path)));

@@ -25,6 +25,7 @@ const timers = new Timers();
 const store = DirectoryStore.local({
   timers,
   calls: libc,
+  libc,
   directory,
   effects: (effect) => effects.push(effect),
   clock: { now, wallMs: () => Date.now() },

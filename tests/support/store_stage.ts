@@ -118,7 +118,7 @@ export class DirectoryStage extends StoreStage {
     };
     const calls = mount ? openedDirect(LIBC) : UNSYNCED_LIBC;
     if (over === "local") {
-      const open = () => DirectoryStore.local({ ...common, calls, keepFiles: false, sole });
+      const open = () => DirectoryStore.local({ ...common, calls, libc: LIBC, keepFiles: false, sole });
       this.stores = [open(), ...Array.from({ length: daemons - 1 }, open)];
       return;
     }

@@ -22,6 +22,7 @@ import {
   LOCK_WRITE,
   sameFile,
 } from "../../../ffi/file_calls.ts";
+import type { Libc } from "../../../ffi/libc.ts";
 import { assert } from "../../base/assert.ts";
 import type { Clock } from "../../base/clock.ts";
 import { Deadlines, type Task, Timers } from "../../base/deadlines.ts";
@@ -577,6 +578,7 @@ export class LocalClaims implements Claims {
 /** Options of {@link LocalArbiter}. */
 export interface LocalArbiterOptions {
   readonly calls: FileCalls;
+  readonly libc: Pick<Libc, "list">;
   /** The directory; it exists and is writable. */
   readonly directory: string;
   readonly clock: Clock;
@@ -629,8 +631,9 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
   readonly #sweepTask: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#beginSweep(now) };
   /** When the last sweep began. */
   #sweptMs = 0;
-  /** The names of files that still have to be checked. */
+  /** The names of files that are checked next, and the rest of the directory. */
   #unswept: string[] = [];
+  #unlisted: Generator<string, void> | undefined;
 
   /** Opens the directory. Throws a LedgerError when it is unusable. */
   constructor(options: LocalArbiterOptions, host: ArbiterHost) {
@@ -638,7 +641,7 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
     const calls = sole ? soleCalls(options.calls) : options.calls;
     const onOpen = () => this.#tidySoon();
     const onFull = () => {
-      if (this.#unswept.length === 0) timers.set(this.#sweepTask, this.#sweptMs + FULL_SWEEP_INTERVAL_MS);
+      if (!this.#isSweeping) timers.set(this.#sweepTask, this.#sweptMs + FULL_SWEEP_INTERVAL_MS);
     };
     const files = new LockFiles({ calls, directory, ...limits, keepFiles, onOpen, onFull });
     const path = `${directory}/${PRIVATE_DIRECTORY}/ledger`;
@@ -697,21 +700,38 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
   #beginSweep(now: number): void {
     this.#sweptMs = now;
     this.#options.timers.set(this.#sweepTask, now + SWEEP_INTERVAL_MS);
-    this.#unswept = this.#lockFileNames();
-    if (this.#unswept.length > 0) this.#tidySoon();
+    const { libc, directory, keepFiles } = this.#options;
+    if (this.#isSweeping || keepFiles) return;
+    // After an error, as without a free descriptor, the next sweep finds the files.
+    this.#unlisted = libc.list(directory);
+    this.#listSome();
+    if (this.#isSweeping) this.#tidySoon();
+  }
+
+  get #isSweeping(): boolean {
+    return this.#unswept.length > 0 || this.#unlisted !== undefined;
+  }
+
+  #listSome(): void {
+    for (let count = 0; count < SWEPT_AT_ONCE && this.#unlisted; count++) {
+      const { done, value } = this.#unlisted.next();
+      if (done) this.#unlisted = undefined;
+      else if (value.endsWith(SUFFIX)) this.#unswept.push(value);
+    }
   }
 
   #tidy(now: number): void {
     this.#ledger.tidy();
     const lost = this.#ledger.look() ? this.#files.giveUpAll() : this.#files.giveUpDeleted();
     for (const name of lost) this.#host.lose(name, now);
-    for (const fileName of this.#unswept.splice(0, SWEPT_AT_ONCE)) {
+    for (const fileName of this.#unswept.splice(0)) {
       const name = lockNameOf(fileName);
       if (name === undefined) this.#files.removeHashed(fileName);
       else this.sweep(name);
     }
+    this.#listSome();
     this.#closeIdle(now);
-    const isNeeded = this.#files.size > 0 || this.#unswept.length > 0 || !this.#ledger.usable;
+    const isNeeded = this.#files.size > 0 || this.#isSweeping || !this.#ledger.usable;
     this.#options.timers.set(this.#tidyTask, isNeeded ? now + TIDY_INTERVAL_MS : Infinity);
   }
 
@@ -721,18 +741,6 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
     this.#options.timers.set(this.#closeTask, hasMore ? now + CLOSED_EVERY_MS : Infinity);
   }
 
-  /** Returns the names of the lock files, unless they are never removed. */
-  #lockFileNames(): string[] {
-    const { directory, keepFiles } = this.#options;
-    if (keepFiles) return [];
-    try {
-      return [...Deno.readDirSync(directory)].map(({ name }) => name).filter((name) => name.endsWith(SUFFIX));
-    } catch {
-      // As without a free descriptor: the next sweep finds them.
-      return [];
-    }
-  }
-
   unlockAll(): void {
     this.settleSome(this.#options.clock.now(), Infinity);
     this.wipeMarks();
@@ -740,6 +748,7 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
   }
 
   close(): Promise<void> {
+    this.#unlisted?.return();
     this.#files.close();
     this.#ledger.close();
     return Promise.resolve();

@@ -40,6 +40,7 @@ function answersWithin(mode: Mode, graceMs: number): void {
   const store = DirectoryStore.local({
     timers: new Timers(),
     calls,
+    libc,
     directory: directory.path,
     effects: (effect) => effects.push(effect),
     clock: SYSTEM_CLOCK,
@@ -74,6 +75,7 @@ Deno.test("DirectoryStore.close closes each descriptor once, however often it is
   const store = DirectoryStore.local({
     timers: new Timers(),
     calls,
+    libc,
     directory: directory.path,
     effects: () => {},
     clock: SYSTEM_CLOCK,

@@ -100,6 +100,22 @@ for (const isFull of [false, true]) {
   });
 }
 
+Deno.test("so are hundreds, and the directory is read in pieces: a client may have filled it", () => {
+  using bench = new StoreBench();
+  const killed = bench.daemon();
+  for (let id = 1; id <= 700; id++) killed.grant(id, "EX", { name: `n${id}` });
+  killed.kill();
+  const list = bench.libc.list.bind(bench.libc);
+  let listed = 0;
+  bench.libc.list = function* (directory) {
+    for (const name of list(directory)) yield (listed++, name);
+  };
+  bench.daemon();
+  equal(listed, 256);
+  bench.pass(LONG_MS);
+  deepEqual(bench.lockFiles(), []);
+});
+
 Deno.test("so are those of names that are too long for a file name", () => {
   for (const sole of [false, true]) {
     using bench = new StoreBench();
