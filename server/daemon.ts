@@ -527,9 +527,13 @@ function prepareDirectory(config: Config, libc: Libc, log: Log, clock: Clock): v
     );
   }
   // It may exist already; any other problem is found next.
-  libc.makeDirectory(`${directory}/${PRIVATE_DIRECTORY}`);
+  const own = `${directory}/${PRIVATE_DIRECTORY}`;
+  const failure = libc.makeDirectory(own);
   admitDirectory({ calls: libc, directory, limits, wallMs: clock.wallMs(), log, force });
-  libc.makeDirectory(`${directory}/${PRIVATE_DIRECTORY}/${ENDED}`);
+  if (failure < 0 && failure !== -ERRNO.EEXIST) {
+    orSay(`Cannot make the directory ${JSON.stringify(own)}`, () => Deno.mkdirSync(own, { mode: 0o700 }));
+  }
+  libc.makeDirectory(`${own}/${ENDED}`);
 }
 
 /** Logs the failures of a directory. Clients are told which file is at fault, but not its path. */

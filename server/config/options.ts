@@ -176,7 +176,7 @@ export const OPTIONS = {
   },
   bootstrap: { form: SWITCH, initial: "false", help: "found that cluster, when none of its hosts has data" },
   etcdPrefix: { form: PREFIX, initial: "distrilock/", help: "what all keys in etcd begin with" },
-  etcdCa: { form: PATH, help: "PEM file of the authorities to trust for etcd (default: the system's)" },
+  etcdCa: { form: PATH, help: "PEM file of the authorities to trust for etcd, beside public ones" },
   etcdCert: { form: PATH, help: "PEM file of the certificate to show to etcd" },
   etcdKey: { form: PATH, help: "PEM file of its key" },
   etcdUser: { form: TEXT, help: "user of etcd" },

@@ -314,7 +314,7 @@ export class EtcdSessions {
   async #inTime(ending: Promise<Fault | undefined>): Promise<Fault | undefined> {
     const late = this.#work.pause(ANSWER_MS).then((): Fault => {
       const why = this.noSpace
-        ? "etcd's database is full; its locks are free once there is room"
+        ? "etcd's database is full; it ends when there is room, unless it is resumed first"
         : "etcd does not answer; its locks are free once it does";
       return { code: "STORE_UNAVAILABLE", message: `Cannot end the session yet: ${why}` };
     });
