@@ -4,6 +4,7 @@
  *
  * @module
  */
+import { Buffer } from "node:buffer";
 import { connect, isIP, type Socket } from "node:net";
 import type { Duplex } from "node:stream";
 import { connect as connectTls } from "node:tls";
@@ -40,12 +41,15 @@ export interface SocketOptions {
  */
 export function socketOpener(
   { protocol, hostname, port }: URL,
-  { ca, unref, signal }: SocketOptions,
+  { ca: given, unref, signal }: SocketOptions,
 ): OpenTransport {
   const host = hostname.replace(/^\[|\]$/g, "");
   const address = { host, port: Number(port), ...SOCKET_OPTIONS };
   const held = (socket: Socket) => unref ? socket.unref() : socket;
   if (protocol === "distrilock:") return (events) => open(held(connect(address)), "connect", events, signal);
+  // Deno takes no bytes and no byte order mark, as Node does. Node takes an empty text for "all public ones".
+  const ca = given === undefined ? undefined : new TextDecoder().decode(Buffer.from(given));
+  if (ca?.includes("-----BEGIN ") === false) throw unsupported("ca (--ca-file) has no certificate in PEM");
   if ("Deno" in globalThis) {
     const secure = async (signal: AbortSignal) => {
       const tcp = await Deno.connect({ hostname: host, port: address.port, signal });

@@ -20,7 +20,7 @@ import { Daemon, type DaemonOptions } from "../daemon.ts";
 import { UnfitDirectoryError } from "../doctor/directory.ts";
 import { createApp } from "../http/routes.ts";
 import { checkProgram, MemberDirectory } from "../managed/etcd_process.ts";
-import { MemberError } from "../managed/managed_cluster.ts";
+import { checkAuthorities, MemberError } from "../managed/managed_cluster.ts";
 import { Member, Peers } from "../managed/member.ts";
 import { type Audit, AuditFile, auditInLog } from "../observe/audit.ts";
 import { loadTracing, type Tracing } from "../observe/tracing.ts";
@@ -263,6 +263,7 @@ async function startMember(
   const { GrpcCalls, GrpcMembership } = await import("../store/etcd/grpc_calls.ts");
   const { clusterOptions } = await import("../store/etcd/open_store.ts");
   const options = clusterOptions(config, config.limits.etcdCallMs, log);
+  checkAuthorities(options.tls?.().ca);
   const [ours, ...others] = options.endpoints as [string, ...string[]];
   const own = new GrpcCalls({ ...options, endpoints: [ours] });
   return await Member.start(cluster, {

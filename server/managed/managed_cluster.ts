@@ -94,6 +94,17 @@ export function logDirectory(cluster: Pick<ManagedCluster, "directory">): string
   return `${dataDirectory(cluster)}/member/wal`;
 }
 
+/** More authorities than a cluster has, also while they are replaced, and fewer than the public ones. */
+const AUTHORITIES_MAX = 20;
+
+/** Throws a {@link MemberError} for a PEM text that seems to be the system's bundle of public authorities. */
+export function checkAuthorities(pem = ""): void {
+  const count = pem.split("-----BEGIN CERTIFICATE-----").length - 1;
+  if (count <= AUTHORITIES_MAX) return;
+  const why = `--etcd-ca has ${count} authorities, and every certificate of theirs would open all locks`;
+  throw new MemberError(`Cannot run etcd: ${why}; want one for this cluster alone`);
+}
+
 /** Returns the arguments of etcd. */
 export function memberArguments(cluster: ManagedCluster, { state, members }: Start): string[] {
   const { self, tls } = cluster;

@@ -11,7 +11,7 @@ import { createServer } from "node:tls";
 import { fileURLToPath } from "node:url";
 import { type ConnectOptions, connectWith } from "../../client/connect.ts";
 import type { TransportEvents } from "../../client/transport/transport.ts";
-import { forgeCertificates, hasOpenssl, makeCertificates } from "../support/certificates.ts";
+import { forgeCertificates, hasOpenssl, makeCertificates, startTlsDaemon } from "../support/certificates.ts";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";
 import { suiteForProcesses } from "./bundles.ts";
@@ -177,6 +177,21 @@ Deno.test({
       );
     }
   },
+});
+
+/** Connects with the authority as bytes, with a byte order mark, and with an empty text. */
+const TRUSTING = `
+import { Buffer } from "node:buffer";
+const [url, text] = process.argv.slice(2);
+for (const ca of [Buffer.from(text), "\\ufeff" + text, ""]) {
+  console.log(await connect(url, { ca }).then((client) => client.close(), ({ message }) => message) ?? "ok");
+}`;
+
+Deno.test({ name: "every runtime takes the same as ca, and no empty text", ignore: !openssl }, async () => {
+  await using daemon = await startTlsDaemon();
+  for (const run of onEveryRuntime("trusting", TRUSTING)) {
+    match(await run(daemon.url, daemon.ca), /^ok\nok\nCannot connect to .* has no certificate in PEM\n$/);
+  }
 });
 
 Deno.test("a process ends when it has given up a server that does not answer its TLS handshake", async () => {

@@ -5,6 +5,7 @@
  */
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { connect } from "../../../client/mod.ts";
+import { hasOpenssl, makeCertificates } from "../../support/certificates.ts";
 import { startCommand } from "../../support/command.ts";
 import { temporaryDirectory } from "../../support/daemon.ts";
 import { NO_ETCD } from "../../support/etcd_cluster.ts";
@@ -78,6 +79,20 @@ Deno.test({
     const [envCode, envMessage] = await fail([...flags, "--bootstrap"], { ETCD_NAME: "x" });
     equal(envCode, 69);
     match(String(envMessage), /^distrilock: Cannot run etcd: .*ETCD_NAME/);
+  },
+});
+
+Deno.test({
+  name: "a daemon does not run a member that would let in the certificates of a bundle of authorities",
+  ignore: ignore || !hasOpenssl(),
+  async fn() {
+    using place = temporaryDirectory();
+    const { ca, cert, key } = makeCertificates(place.path, "member");
+    Deno.writeTextFileSync(ca, Deno.readTextFileSync(ca).repeat(100));
+    const flags = ["--etcd-managed", `${ADDRESS}:2379`, "--etcd-data", `${place.path}/data`, "--bootstrap"];
+    const [code, message] = await fail([...flags, "--etcd-ca", ca, "--etcd-cert", cert, "--etcd-key", key]);
+    equal(code, 69);
+    match(String(message), /--etcd-ca has 100 authorities, .* want one for this cluster alone/);
   },
 });
 
