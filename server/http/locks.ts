@@ -164,12 +164,13 @@ export class HttpLocks {
     return this.#replays.find(replayKey(caller, idempotencyKey), this.#parts.sessions.clock.now())?.living;
   }
 
-  /** Returns the lock that the caller acquired with that {@link Asker.foundBy}, here or at a dead daemon. */
+  /** Returns the lock that the caller acquired with that {@link Asker.foundBy} at a daemon that has ended. */
   async foundBy(caller: Access, text: string): Promise<HttpLock | undefined> {
     const id = this.#keys.sessionOf(replayKey(caller, text));
     await this.#continue(id, this.#keys.keyOf(id), caller);
     const [entry] = this.#locks.get(id)?.values() ?? [];
-    return entry?.session.belongsTo(caller) ? entry : undefined;
+    // Not one that a copy of the request has begun here meanwhile: that may be a wait.
+    return entry?.session.belongsTo(caller) && entry.replay === undefined ? entry : undefined;
   }
 
   keyOf({ session }: HttpLock): string {

@@ -4,6 +4,7 @@ import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { Buffer } from "node:buffer";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
+import { rawHttp } from "../support/raw_http.ts";
 import { RestPeer } from "../support/rest_peer.ts";
 
 const APPLY = {
@@ -91,6 +92,18 @@ testTerraform(
     equal(await holderOf(peer), undefined);
   },
 );
+
+Deno.test("[H-51] [H-52] copies of a LOCK that arrive together are all refused while another has the name", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path);
+  await new RestPeer(daemon).acquire({ name: "terraform/prod" });
+  const head = ["LOCK /terraform/prod?wait=1 HTTP/1.1", "Host: localhost", "Content-Type: application/json"];
+  for (let round = 0; round < 10; round++) {
+    const body = JSON.stringify({ ...APPLY, ID: `job-${round}` });
+    const copies = await Promise.all(Array.from({ length: 16 }, () => rawHttp(daemon.httpPort, head, body)));
+    deepEqual(new Set(copies.map(({ status }) => status)), new Set([423]));
+  }
+});
 
 testTerraform("[H-1] lock info of any shape is refused as a bad request", async (peer) => {
   for (const odd of [{ toString: 1 }, [[]], 7, `${"@".repeat(60_000)}\n`]) {
