@@ -27,7 +27,7 @@ import { Libc, raiseDescriptorLimit, readKernelText } from "../ffi/libc.ts";
 import { assert } from "./base/assert.ts";
 import { type Clock, epochMsOf, SYSTEM_CLOCK, TurnClock } from "./base/clock.ts";
 import { Timers } from "./base/deadlines.ts";
-import { type DescriptorPlan, type Limits, planDescriptors, planLocks } from "./base/limits.ts";
+import { type DescriptorPlan, type Limits, planAddress, planDescriptors, planLocks } from "./base/limits.ts";
 import { type Log, type LogFields, Throttle, throttledLog } from "./base/log.ts";
 import { randomText } from "./base/random_text.ts";
 import { orSay, TlsFilesError } from "./base/system_error.ts";
@@ -460,7 +460,9 @@ function openStoreFor(
   const plan = planDescriptors(raiseDescriptorLimit(libc), config.limits);
   const facts = etcd ? undefined : lookAtNfs(libc, directory);
   const locksMax = planLocks(getHeapStatistics().heap_size_limit, etcd ? "etcd" : "directory");
-  const limits = { ...config.limits, ...plan, locksMax, ...clientLimits(config.limits, facts?.leaseMs, log) };
+  const connectionsPerAddressMax = planAddress(plan, config.limits);
+  const lowered = { ...plan, connectionsPerAddressMax, ...clientLimits(config.limits, facts?.leaseMs, log) };
+  const limits = { ...config.limits, ...lowered, locksMax };
   // Reads the host name from the kernel, since asking the runtime takes one more permission.
   const host = readKernelText(libc, "/proc/sys/kernel/hostname")?.trim();
   const serverName = config.serverName ?? host ?? "distrilock";

@@ -224,3 +224,16 @@ export function planDescriptors(softLimit: number, limits: Pick<Limits, "connect
   const connectionsMax = Math.min(limits.connectionsMax, Math.floor(free / 2));
   return { connectionsMax, lockFilesMax: free - connectionsMax };
 }
+
+/**
+ * Returns how many connections one address may have. Where descriptors have lowered `connectionsMax`, a limit
+ * that kept one address from taking all still does: it leaves a quarter.
+ */
+export function planAddress(
+  { connectionsMax }: DescriptorPlan,
+  asked: Pick<Limits, "connectionsMax" | "connectionsPerAddressMax">,
+): number {
+  const most = asked.connectionsPerAddressMax;
+  const isLowered = connectionsMax < asked.connectionsMax && most < asked.connectionsMax;
+  return isLowered ? Math.min(most, Math.ceil(connectionsMax * 3 / 4)) : most;
+}

@@ -430,10 +430,15 @@ export class Sessions {
       const { listener, id, client, graceMs, transport, access } = session;
       const { subject, ended } = access;
       if (ended === undefined) continue;
-      // Each request about an HTTP lock shows an access key anyway.
-      const isHttp = transport === "http" && this.store.locksOf(id) > 0;
-      if ((isHttp || graceMs > 0) && access.isReplaced) {
-        if (isHttp || !listener) continue;
+      if (transport === "http" && access.isReplaced) {
+        const { locks, waiting } = this.store.holdingsOf(id);
+        // Each later request about an HTTP lock shows an access key; one that waits has shown the old one.
+        if (locks.length > 0) {
+          for (const target of waiting) this.store.cancel(id, OWN_REQUEST, target, now);
+          continue;
+        }
+      } else if (graceMs > 0 && access.isReplaced) {
+        if (!listener) continue;
         session.leave(listener);
         listener.hangUp();
         continue;

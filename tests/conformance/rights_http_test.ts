@@ -213,3 +213,20 @@ guarded(
     });
   },
 );
+
+guarded("[P-84] a wait over HTTP ends with its access key, though its subject has another", async (stage) => {
+  const { as, replace } = stage;
+  const keys = { ops: RULES.ops, "alice+2": "acquire:a/*" };
+  await replace({ ...keys, alice: "acquire:a/*" });
+  const { body: held } = await as("ops")("POST /v1/locks", { body: { name: "a/1" } });
+  const { body: { lock, key, session } } = await as("alice")("POST /v1/locks", { body: { name: "a/2" } });
+  const body = { name: "a/1", wait: 60_000 };
+  const waits = [{ body }, { body: { ...body, session }, key }].map((how) =>
+    as("alice")("POST /v1/locks", how)
+  );
+  await eventually("they wait", async () => (await as("ops")("GET /v1/names/a/1")).body.waitingCount === 2);
+  await replace(keys);
+  await as("ops")(`DELETE /v1/locks/${held.lock}`, { key: held.key });
+  deepEqual((await Promise.all(waits)).map(({ body }) => body.code), ["SESSION_GONE", "CANCELLED"]);
+  equal((await as("alice+2")(`GET /v1/locks/${lock}`, { key })).status, 200);
+});

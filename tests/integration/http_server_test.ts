@@ -540,6 +540,15 @@ Deno.test("a connection that was reset before it is accepted holds up no other, 
   deepEqual(failures, []);
 });
 
+Deno.test("[P-61] one address cannot have all connections when descriptors allow fewer than were asked", async () => {
+  using directory = temporaryDirectory();
+  const flags = ["--connections-max", "2000000000", "--connections-per-address-max", "1999999999"];
+  await using daemon = await startDaemon(directory.path, flags);
+  await using peer = await connectRaw(daemon, "tcp");
+  const { connectionsMax, connectionsPerAddressMax } = (await peer.ask({ id: 2, op: "status" })).limits;
+  equal(connectionsPerAddressMax, Math.ceil(connectionsMax * 3 / 4));
+});
+
 Deno.test("both ports accept connections again after a time without free descriptors", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
