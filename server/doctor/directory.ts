@@ -530,8 +530,12 @@ function judgeOwners(
     "other users can enter or read it: they may see names and values of locks, and keep locks from all",
     forAll ?? close,
   );
+  // The group of root would open much more than these files.
+  const admit = gid
+    ? `add this user to group ${gid}, also if it owns the directory: usermod -aG ${gid} USER`
+    : `chown -R ${uid || "USER"} ${tree}`;
   const give = isOutsider
-    ? `add this user to group ${gid ?? 0}, also if it owns the directory: usermod -aG ${gid ?? 0} USER`
+    ? admit
     : isForGroup
     ? `chgrp -R ${gid ?? 0} ${tree} && chmod -R g+rwX ${tree}`
     : `chown -R ${uid ?? 0}:${gid ?? 0} ${tree}`;

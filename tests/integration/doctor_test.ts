@@ -117,6 +117,17 @@ Deno.test("a directory that is made in one of everybody, as /tmp, is closed to i
   for (const file of ["", "job.lck"]) equal(Deno.statSync(`${parent.path}/locks/${file}`).mode! & 0o077, 0);
 });
 
+Deno.test("a user is never told to join the group of root", async () => {
+  if (Deno.uid() !== 0) return console.log("not tried: only root can give files to another user");
+  using directory = temporaryDirectory();
+  Deno.writeTextFileSync(`${directory.path}/job.lck`, "");
+  Deno.chmodSync(`${directory.path}/job.lck`, 0o660);
+  Deno.chownSync(directory.path, NOBODY, 0);
+  Deno.chmodSync(directory.path, 0o770);
+  const advice = (await troublesOfNobody(directory.path)).find(({ check }) => check === "owners")?.advice;
+  equal(advice, `chown -R ${NOBODY} '${directory.path}'/`);
+});
+
 Deno.test("a user whom files are closed to is told what mends it: the group, or chown", async () => {
   if (Deno.uid() !== 0) return console.log("not tried: only root can give files to another user");
   using directory = temporaryDirectory();

@@ -31,9 +31,10 @@ function startOwn(): Worker {
     // Bundlers recognise this expression, and include the program.
     return new Worker(new URL("./worker.ts", import.meta.url), { type: "module" });
   } catch (cause) {
+    // A shared worker or a service worker can start none.
+    if (typeof Worker === "undefined") throw new TypeError('Cannot have liveness "process": no Worker here');
     // A bundle that is not a module does not know its own address.
-    throw new TypeError("Cannot find the program of the worker: say in the option worker where it is", {
-      cause,
-    });
+    const advice = "say in the option worker where it is, at the origin of the page";
+    throw new TypeError(`Cannot find the program of the worker: ${advice}`, { cause });
   }
 }
