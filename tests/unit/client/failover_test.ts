@@ -178,6 +178,25 @@ Deno.test("Client.acquire whose session an outage has ended waits on while the s
   await refused;
 });
 
+Deno.test("[I-17] Client.acquire that waits on while the store is away tries last at the end of its wait", async () => {
+  const opened = await openAmong();
+  const endMs = opened.clock.now() + 5_000;
+  const waiting = opened.client.acquire("a", { wait: 5_000 }).catch(({ code }) => code);
+  opened.server.take("acquire");
+  opened.server.cut();
+  await arrive(opened);
+  const { server } = opened.network;
+  const again = server.take("acquire");
+  await opened.clock.advance(endMs - 1 - opened.clock.now());
+  server.refuse(again.id, "STORE_UNAVAILABLE");
+  await settle();
+  await opened.clock.advance(1);
+  const last = server.take("acquire");
+  equal(last.wait, 0);
+  server.refuse(last.id, "BUSY");
+  equal(await waiting, "TIMEOUT");
+});
+
 Deno.test("[P-106] connect goes to the first server that reaches its store, and stays at one that does not if none does", async () => {
   for (const [away, tried] of [[1, ["one", "two"]], [4, ["one", "two", "three", "one"]]] as const) {
     const [network, clock] = [new ScriptedNetwork(), new HandClock()];
