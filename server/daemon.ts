@@ -528,7 +528,7 @@ function prepareDirectory(config: Config, libc: Libc, log: Log, clock: Clock): v
       () => Deno.mkdirSync(directory, { recursive: true, mode: 0o700 }),
     );
   }
-  // It may exist already; any other problem is found next.
+  // It may exist already. The examination has better advice for most other problems, so it comes first.
   const own = `${directory}/${PRIVATE_DIRECTORY}`;
   const failure = libc.makeDirectory(own);
   admitDirectory({ calls: libc, directory, limits, wallMs: clock.wallMs(), log, force });
