@@ -327,8 +327,8 @@ export function judgeDescriptors(hard: number, limits: Pick<Limits, "connections
 const CLOCK_BEHIND_MS = 24 * 3_600_000;
 
 /**
- * Judges the wall clock, compared with the time of the directory's ledger; undefined when there is no ledger
- * yet.
+ * Judges the wall clock, compared with the time of the directory's ledger; undefined when there is none that
+ * can be read.
  */
 export function judgeClock(wallMs: number, ledgerMs: number | undefined): Finding {
   const { ok, warn } = findings("clock");
@@ -340,7 +340,7 @@ export function judgeClock(wallMs: number, ledgerMs: number | undefined): Findin
       "old fencing tokens would be given again";
     return warn(text, advice);
   }
-  if (ledgerMs === undefined) return ok("set; no ledger yet");
+  if (ledgerMs === undefined) return ok("set; no readable ledger to compare it with");
   if (ledgerMs - wallMs <= CLOCK_BEHIND_MS) return ok("not behind the ledger");
   const hours = Math.round((ledgerMs - wallMs) / 3_600_000);
   const text = `${hours} hours behind the ledger of the directory: it was ahead once, ` +

@@ -12,6 +12,7 @@
  *
  * @module
  */
+import { lstatSync } from "node:fs";
 import { setTimeout as rest } from "node:timers/promises";
 import { type KernelTextCalls, type Libc, readKernelText } from "../../ffi/libc.ts";
 import { assert } from "../base/assert.ts";
@@ -223,10 +224,15 @@ export class MemberDirectory implements Disposable {
     const { directory } = cluster;
     this.#cluster = cluster;
     this.#calls = calls;
+    const path = `${directory}/etcd.pid`;
     // Accessible to this user only, as etcd requires.
     this.#file = orSay(`Cannot make the directory ${JSON.stringify(directory)}`, () => {
       Deno.mkdirSync(dataDirectory(cluster), { recursive: true, mode: 0o700 });
-      return Deno.openSync(`${directory}/etcd.pid`, { create: true, read: true, write: true });
+      // The owner of the directory could lead root to any file.
+      if (lstatSync(path, { throwIfNoEntry: false })?.isSymbolicLink()) {
+        throw new MemberError(`Cannot run a member of etcd: ${path} is a symbolic link, want a file`);
+      }
+      return Deno.openSync(path, { create: true, read: true, write: true });
     });
     if (this.#file.tryLockSync(true)) return;
     this.#file.close();

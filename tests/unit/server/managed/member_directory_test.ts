@@ -122,3 +122,15 @@ Deno.test("MemberDirectory ends no process that is another one, by name or by it
     equal((await process.status).signal, "SIGKILL");
   }
 });
+
+Deno.test("MemberDirectory writes through no symbolic link", () => {
+  using place = temporaryDirectory();
+  using libc = Libc.open();
+  Deno.writeTextFileSync(`${place.path}/precious`, "kept");
+  Deno.symlinkSync(`${place.path}/precious`, `${place.path}/etcd.pid`);
+  throws(() => {
+    using directory = open(place.path, libc);
+    directory.note(Deno.pid);
+  }, /etcd\.pid is a symbolic link/);
+  equal(Deno.readTextFileSync(`${place.path}/precious`), "kept");
+});
