@@ -221,7 +221,7 @@ export class DirectoryStore extends LockTable implements Store {
    */
   #continue(
     id: SessionId,
-    { saved: { client, sinceMs, ...terms }, run, generations, requests }: TakenSession,
+    { saved: { client, sinceMs, ...terms }, run, generations, requests, highestId }: TakenSession,
     done: (adopted: Adopted | Fault) => void,
   ): boolean {
     const now = this.#clock.now();
@@ -233,8 +233,6 @@ export class DirectoryStore extends LockTable implements Store {
       const wanted = { ...before.wanted, waitMs: before.wanted.waitMs ?? Infinity, session: id, request };
       const { places: [place], brokenWhy: why } = before;
       const endsMs = before.endsMs === null ? Infinity : before.endsMs - this.#epochMs;
-      // Its id is used, whatever became of it.
-      session.highestId = Math.max(session.highestId, request);
       if (place?.token === 0) { for (const name of wanted.names) waited.add(name); }
       else if (place && (why !== undefined || endsMs <= now)) {
         const reason = why === undefined ? "expired" : "broken";
@@ -265,6 +263,11 @@ export class DirectoryStore extends LockTable implements Store {
       }
       if (isContinued || !place) continue;
       lost.push({ lock: request, name: withoutSlot(place.name), token: place.token, reason: "store" });
+    }
+    // Over HTTP the daemon chooses the ids, so none is sent again.
+    if (!terms.countsTtl && !session.requests.has(highestId)) {
+      session.highestId = highestId;
+      this.#saved?.noteEnded(id, highestId);
     }
     done({ client, graceMs: terms.graceMs, sinceWallMs: sinceMs, lost });
     // After the answer, which says that they wait.

@@ -130,11 +130,15 @@ export interface TakenSession {
   readonly generations: number;
   readonly saved: SavedSession;
   readonly requests: ReadonlyMap<number, SavedRequest>;
+  /** The highest id of its acquires, including those that have ended; 0: none. */
+  readonly highestId: number;
 }
 
 /** Returns the changes that write a session down. */
-export function entriesOf(id: string, { saved, requests }: TakenSession): Entry[] {
-  return [[id, null, saved], ...[...requests].map(([lock, request]): Entry => [id, lock, request])];
+export function entriesOf(id: string, { saved, requests, highestId }: TakenSession): Entry[] {
+  const entries = [...requests].map(([lock, request]): Entry => [id, lock, request]);
+  if (!requests.has(highestId)) entries.unshift([id, highestId]);
+  return [[id, null, saved], ...entries];
 }
 
 /** Names a run of a daemon, as its grace marks do. */
@@ -209,7 +213,14 @@ interface DeadJournal {
   index: Map<string, IndexedName> | undefined;
   /** Until when another daemon works on it, as far as is known. */
   busyMs: number;
-  readonly sessions: Map<string, { saved: SavedSession; readonly requests: Map<number, SavedRequest> }>;
+  readonly sessions: Map<string, DeadSession>;
+}
+
+/** A session in that journal; see {@link TakenSession}. */
+interface DeadSession {
+  saved: SavedSession;
+  readonly requests: Map<number, SavedRequest>;
+  highestId: number;
 }
 
 type SavedPlace = SavedRequest["places"][number];
@@ -682,14 +693,18 @@ export class Journals implements SessionJournals {
     isProven: (saved: SavedSession) => boolean,
     proceed: (taken: TakenSession | Fault | undefined) => boolean,
   ): void {
-    const sizeIn = ({ sessions }: DeadJournal) => sessions.get(session)?.requests.size ?? -1;
+    const all = ({ sessions }: DeadJournal) => [...sessions.get(session)?.requests.values() ?? []];
+    const held = (journal: DeadJournal) => all(journal).filter(({ places }) => places[0]?.token !== 0);
     const having = this.#all()?.filter(({ sessions }) => sessions.has(session));
     if (!having) {
       const message = "Cannot resume the session: the journals of other daemons cannot be read now";
       return void proceed({ code: "STORE_UNAVAILABLE", message });
     }
     // There are two if a daemon died while it took the session over. Its own copy may not be whole.
-    const [journal, ...copies] = having.sort((one, other) => sizeIn(other) - sizeIn(one));
+    // Or a Terraform job has sent its LOCK to two daemons, and waits at the second for itself.
+    const [journal, ...copies] = having.sort((one, other) =>
+      all(other).length - all(one).length || held(other).length - held(one).length
+    );
     let isFound = false;
     const isTaken = journal && this.#takeFrom(journal, session, isProven, (taken) => {
       isFound = true;
@@ -870,10 +885,12 @@ export class Journals implements SessionJournals {
       }
       if (!entry || "run" in entry) continue;
       const [id, lock, value] = entry;
-      const { saved, requests } = journal.sessions.get(id) ?? {};
+      const session = journal.sessions.get(id);
+      const { saved, requests } = session ?? {};
       const replaced = typeof lock === "number" ? [requests?.get(lock)] : requests?.values() ?? [];
       for (const request of replaced) if (request && journal.index) removeFromIndex(journal.index, request);
       if (typeof lock === "number") {
+        if (session) session.highestId = Math.max(session.highestId, lock);
         const request = value && moved(value as SavedRequest, journal.setMs);
         if (request) requests?.set(lock, request);
         else requests?.delete(lock);
@@ -885,7 +902,7 @@ export class Journals implements SessionJournals {
       } else if (value) {
         const saved = moved(value as SavedSession, journal.setMs);
         if (!saved.countsTtl) journal.graceMs = Math.max(journal.graceMs, saved.graceMs);
-        journal.sessions.set(id, { saved, requests: new Map() });
+        journal.sessions.set(id, { saved, requests: new Map(), highestId: 0 });
       } else journal.sessions.delete(id);
     }
   }

@@ -82,10 +82,24 @@ function readSecret(path: string): Uint8Array | undefined {
   return undefined;
 }
 
+/** A session of this daemon. */
+interface OwnSession {
+  saved: SavedSession;
+  /** Whether the journal has it: from its first lock or wait on. */
+  isSaved: boolean;
+  /** The highest id of its acquires that have ended; 0: none. The next daemon refuses it, too ([P-25]). */
+  endedId: number;
+}
+
+/** Returns the entries with which a session begins in a journal. */
+function beginningOf(id: SessionId, { saved, endedId }: OwnSession): Entry[] {
+  return endedId === 0 ? [[id, null, saved]] : [[id, null, saved], [id, endedId]];
+}
+
 /** The sessions with a grace of one daemon. */
 export class SavedSessions {
   readonly #options: SavedSessionsOptions;
-  readonly #sessions = new Map<SessionId, { saved: SavedSession; isSaved: boolean }>();
+  readonly #sessions = new Map<SessionId, OwnSession>();
   readonly #changed = new Set<LockRequest>();
   readonly #ended: SessionId[] = [];
   /** Tries a journal again that could not be written; due at Infinity while it is whole. */
@@ -113,7 +127,13 @@ export class SavedSessions {
     const { graceMs = 0, digest, subject, account, countsTtl } = terms;
     if (graceMs === 0) return;
     const saved = { client, graceMs, digest, subject, account, countsTtl, sinceMs };
-    this.#sessions.set(id, { saved, isSaved: false });
+    this.#sessions.set(id, { saved, isSaved: false, endedId: 0 });
+  }
+
+  /** Notes that an acquire of a session that was just opened has ended at an earlier daemon. */
+  noteEnded(id: SessionId, request: number): void {
+    const session = this.#sessions.get(id);
+    if (session) session.endedId = request;
   }
 
   /** Removes a session that ends, with its locks except kept ones. */
@@ -171,7 +191,7 @@ export class SavedSessions {
   #beginNext(now: number): void {
     const { journals, requests, timers } = this.#options;
     const sessions = [...this.#sessions].filter(([, { isSaved }]) => isSaved);
-    journals.beginNext?.(sessions.map(([id, { saved }]) => [id, null, saved]));
+    journals.beginNext?.(sessions.flatMap(([id, session]) => beginningOf(id, session)));
     this.#uncopied = [...requests()];
     timers.set(this.#copy, now);
   }
@@ -242,16 +262,20 @@ export class SavedSessions {
     let session = this.#sessions.get(id);
     if (state === "ended" || request.isKept) {
       // The end of a session is that of its locks.
-      if (request.isSaved && session) entries.push([id, request.id]);
+      if (session) {
+        const isNews = request.isSaved || (session.isSaved && request.id > session.endedId);
+        if (isNews) entries.push([id, request.id]);
+        session.endedId = Math.max(session.endedId, request.id);
+      }
       request.isSaved = false;
       return request.isKept ? this.#noteKept(request, entries) : undefined;
     }
     if (request.graceMs === 0 || state === "admitting") return;
     if (!session) {
       const saved = { client, graceMs: 0, sinceMs: 0 };
-      this.#sessions.set(id, session = { saved, isSaved: false });
+      this.#sessions.set(id, session = { saved, isSaved: false, endedId: 0 });
     }
-    if (!session.isSaved) entries.push([id, null, session.saved]);
+    if (!session.isSaved) entries.push(...beginningOf(id, session));
     session.isSaved = request.isSaved = true;
     entries.push([id, request.id, savedRequest(request, epochMsOf(this.#options.clock))]);
   }

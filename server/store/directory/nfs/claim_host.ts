@@ -229,7 +229,7 @@ export class ClaimHost {
     let session: TakenSession | undefined;
     let refusal: Fault | undefined;
     this.#journals.take(id, (saved) => {
-      session = { saved, run: 0, generations: 0, requests: new Map() };
+      session = { saved, run: 0, generations: 0, requests: new Map(), highestId: 0 };
       return isTaken;
     }, (taken) => {
       if (taken && "code" in taken) refusal = taken;

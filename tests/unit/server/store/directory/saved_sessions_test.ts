@@ -96,8 +96,8 @@ for (const [kind, saves] of Object.entries(SAVES).filter(([kind]) => kind !== "N
         bench.nowMs += pauseMs;
         bench.pass(1);
         // The journal is written, and those whose time is over are deleted.
-        daemon.grant(2, "EX", { ...GRACED, name: "y" });
-        daemon.release(2, "g");
+        daemon.grant(2 + restart, "EX", { ...GRACED, name: "y" });
+        daemon.release(2 + restart, "g");
       }
     });
   }
@@ -146,8 +146,8 @@ Deno.test("[I-18] a lock continues though its next daemon but one draws the numb
       deepEqual(daemon.adopt("g")?.lost, [], `death ${deaths}`);
       bench.nowMs += 100_000;
       bench.pass(1);
-      daemon.grant(2, "EX", { ...GRACED, name: "y" });
-      daemon.release(2, "g");
+      daemon.grant(2 + deaths, "EX", { ...GRACED, name: "y" });
+      daemon.release(2 + deaths, "g");
     }
   } finally {
     Math.random = random;
@@ -1928,3 +1928,61 @@ for (const [kind, saves] of Object.entries(SAVES)) {
     deepEqual(again.fenced[0].value, { text: "page 7", valid: true });
   });
 }
+
+/** The ways in which the acquire 2 of the session g ends. The name "taken" is another's. */
+const ENDS: Readonly<Record<string, (daemon: BenchDaemon, bench: StoreBench) => void>> = {
+  released(daemon) {
+    daemon.grant(2, "EX", { ...GRACED, name: "y" });
+    daemon.release(2, "g");
+  },
+  "cancelled in the turn of its arrival"(daemon, { nowMs }) {
+    const session = "g" as SessionId;
+    daemon.store.acquire({ session, request: 2, names: ["y"], mode: "EX", waitMs: 0 }, nowMs);
+    daemon.store.cancel(session, 1_000, 2, nowMs);
+    daemon.work();
+  },
+  "timed out"(daemon, bench) {
+    daemon.wait(2, "EX", { ...GRACED, name: "taken", waitMs: 5 });
+    bench.pass(5);
+  },
+};
+
+for (const [kind, saves] of Object.entries(SAVES)) {
+  Deno.test(`[P-25] [I-5] an acquire that has ended makes no lock after restarts (${kind})`, () => {
+    for (const [how, end] of Object.entries(ENDS)) {
+      for (const restarts of [1, 2]) {
+        for (const isRewritten of [false, true]) {
+          using bench = new StoreBench();
+          let daemon = bench.daemon(saves);
+          daemon.grant(1, "EX", { name: "taken" });
+          daemon.grant(1, "EX", GRACED);
+          end(daemon, bench);
+          for (let restart = 0; restart < restarts; restart++) {
+            // A journal is written anew when the clock is set.
+            if (isRewritten) bench.wallOffsetMs += 5_000;
+            daemon.work();
+            daemon.kill();
+            daemon = bench.daemon(saves);
+            deepEqual(daemon.adopt("g")?.lost, []);
+          }
+          equal(daemon.refusal(2, "EX", { session: "g", name: "y" }), "NOT_HELD", how);
+          daemon.grant(3, "EX", { session: "g", name: "y" });
+        }
+      }
+    }
+  });
+}
+
+onEach("[I-18] a lock goes on though a copy of its request waited at another daemon", (saves) => {
+  // The session of a Terraform job has the same id at all daemons. Journals are found in any order.
+  for (let round = 0; round < 16; round++) {
+    using bench = new StoreBench();
+    const daemons = [bench.daemon(saves), bench.daemon(saves)];
+    const token = daemons[round % 2]!.grant(1, "EX", GRACED);
+    daemons[1 - round % 2]!.wait(1, "EX", GRACED);
+    for (const daemon of daemons) daemon.kill();
+    const next = bench.daemon(saves);
+    deepEqual(next.adopt("g")?.lost, []);
+    equal(next.verified(1, "g"), token);
+  }
+});
