@@ -22,6 +22,8 @@ const UNHURRIED = [
   "--disable-background-timer-throttling",
   "--disable-backgrounding-occluded-windows",
   "--disable-renderer-backgrounding",
+  // Else each window starts a process for its address bar.
+  "--disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup",
   "--hide-scrollbars",
   "--no-default-browser-check",
   "--password-store=basic",
