@@ -115,6 +115,8 @@ export interface CallPriority {
   readonly isNew?: boolean;
   /** It sends nothing once its session has ended: see {@link CallLimiter.dismiss}. */
   readonly endsWithSession?: boolean;
+  /** How many names it is about; absent: one. With many it counts as several calls. */
+  readonly names?: number;
   /**
    * The session for which it is made, and its account. Accounts take turns, and so do the sessions of each.
    */
@@ -130,6 +132,8 @@ export interface CallPriority {
 export const CALLS_MAX = 128;
 /** Calls that begin before the sockets have a turn. With its answer, each takes over half a millisecond. */
 const CALLS_PER_LOOK = 16;
+/** The keys of this many names take the daemon, and etcd, about as long as one more call. */
+const NAMES_PER_CALL = 8;
 
 /** Every n-th turn belongs to a call that begins a new request, even if others wait. */
 const NEW_EVERY = 8;
@@ -156,12 +160,14 @@ export class CallLimiter {
 
   /** Makes a call as soon as its turn has come. */
   async run<T>(call: () => Promise<T>, { isNew = false, ...caller }: CallPriority = {}): Promise<T> {
-    if (this.#hasRoom && this.#waiting.isEmpty && this.#waitingNew.isEmpty) this.#begin();
-    else await new Promise<void>((go) => (isNew ? this.#waitingNew : this.#waiting).add(go, caller));
+    const weight = Math.ceil((caller.names ?? 1) / NAMES_PER_CALL);
+    const queue = isNew ? this.#waitingNew : this.#waiting;
+    if (this.#hasRoom && this.#waiting.isEmpty && this.#waitingNew.isEmpty) this.#begin(weight);
+    else await new Promise<void>((go) => queue.add({ go, weight }, caller));
     try {
       return await call();
     } finally {
-      this.#running--;
+      this.#running -= weight;
       this.#beginWaiting();
     }
   }
@@ -173,9 +179,9 @@ export class CallLimiter {
 
   /** Lets the calls that end with a session go on at once: they count for no share, and would pile up. */
   dismiss(caller: CallPriority): void {
-    for (const go of [...this.#waiting.takeEnding(caller), ...this.#waitingNew.takeEnding(caller)]) {
-      this.#running++;
-      go();
+    for (const call of [...this.#waiting.takeEnding(caller), ...this.#waitingNew.takeEnding(caller)]) {
+      this.#running += call.weight;
+      call.go();
     }
   }
 
@@ -183,36 +189,42 @@ export class CallLimiter {
     return this.#running < this.#most && !this.#quota.renewed;
   }
 
-  #begin(): void {
-    this.#running++;
-    void this.#quota.use()?.then(() => this.#beginWaiting());
+  #begin(weight: number): void {
+    this.#running += weight;
+    void this.#quota.use(weight)?.then(() => this.#beginWaiting());
   }
 
   #beginWaiting(): void {
     while (this.#hasRoom) {
       const isForNew = (this.#turns + 1) % NEW_EVERY === 0;
-      const go = (isForNew ? this.#waitingNew.take() : undefined) ?? this.#waiting.take() ??
+      const call = (isForNew ? this.#waitingNew.take() : undefined) ?? this.#waiting.take() ??
         this.#waitingNew.take();
-      if (!go) return;
+      if (!call) return;
       this.#turns++;
-      this.#begin();
-      go();
+      this.#begin(call.weight);
+      call.go();
     }
   }
 }
 
+/** A call that waits for its turn, and counts as `weight` calls. */
+interface WaitingCall {
+  readonly go: () => void;
+  readonly weight: number;
+}
+
 /** Waiting calls: those of each session, by account, with whether they end with it. */
 class CallQueue {
-  readonly #accounts = new Map<unknown, Map<unknown, OrderedMap<() => void, boolean>>>();
+  readonly #accounts = new Map<unknown, Map<unknown, OrderedMap<WaitingCall, boolean>>>();
 
   get isEmpty(): boolean {
     return this.#accounts.size === 0;
   }
 
   /** Adds a call. All that are made for no session have one turn together. */
-  add(go: () => void, { session, account = session, endsWithSession = false }: CallPriority): void {
+  add(call: WaitingCall, { session, account = session, endsWithSession = false }: CallPriority): void {
     this.#accounts.getOrInsertComputed(account, () => new Map())
-      .getOrInsertComputed(session, () => new OrderedMap()).set(go, endsWithSession);
+      .getOrInsertComputed(session, () => new OrderedMap()).set(call, endsWithSession);
   }
 
   has({ session, account = session }: CallPriority): boolean {
@@ -220,19 +232,19 @@ class CallQueue {
   }
 
   /** Removes the calls of a session that end with it. */
-  takeEnding({ session, account = session }: CallPriority): (() => void)[] {
+  takeEnding({ session, account = session }: CallPriority): WaitingCall[] {
     const sessions = this.#accounts.get(account);
     const calls = sessions?.get(session);
     if (!sessions || !calls) return [];
-    const ending = [...calls.keys().filter((go) => calls.get(go))];
-    for (const go of ending) calls.delete(go);
+    const ending = [...calls.keys().filter((call) => calls.get(call))];
+    for (const call of ending) calls.delete(call);
     if (calls.size === 0) sessions.delete(session);
     if (sessions.size === 0) this.#accounts.delete(account);
     return ending;
   }
 
   /** Removes the next call; undefined: there is none. */
-  take(): (() => void) | undefined {
+  take(): WaitingCall | undefined {
     return takeTurn(this.#accounts, (sessions) =>
       takeTurn(sessions, (calls) => {
         const next = calls.firstKey;

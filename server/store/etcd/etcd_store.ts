@@ -79,7 +79,7 @@ import {
   type Waiter,
 } from "../../lock/request.ts";
 import { Resource } from "../../lock/resource.ts";
-import { refuseSlots, slotNames, toBreak, withoutSlot } from "../../lock/slots.ts";
+import { refuseSlots, toBreak, withoutSlot } from "../../lock/slots.ts";
 import { type Cycle, findCycle } from "../../lock/wait_graph.ts";
 import {
   type Adopted,
@@ -346,6 +346,8 @@ export class EtcdStore implements Store {
     void this.#queue(request, async () => {
       request.sending = undefined;
       try {
+        // Thousands may have ended with their session.
+        if (request.state === "ended") return;
         // A try takes no place in a queue, so later requests need not wait for its answer.
         if (waitMs === 0) this.#order.leave(sending);
         if (request.enough < request.places.length) await this.#askForAny(request);
@@ -408,11 +410,8 @@ export class EtcdStore implements Store {
    * with another number of slots is refused in every mode.
    */
   #isCostly(wanted: Acquire): boolean {
-    const { resources } = this.#mirror;
-    const hasCrowdOfSlots = (name: string) =>
-      wanted.slots !== undefined || resources.has(slotNames(name, 1)[0]!);
     return (wanted.waitMs === 0 && this.#meetsCrowd(wanted)) ||
-      !!refuseSlots(resources, wanted, hasCrowdOfSlots);
+      !!refuseSlots(this.#mirror.resources, wanted, () => wanted.slots !== undefined);
   }
 
   /** Returns the names of a request at which nothing is in its way, as far as the mirror knows. */
@@ -454,9 +453,8 @@ export class EtcdStore implements Store {
     taken: readonly string[],
     { onlyWaits = false } = {},
   ): Promise<number | undefined> {
-    const { session, wanted, names, id } = request;
+    const { session, wanted, wanted: { waitMs }, names, id } = request;
     const hasChoice = taken.length < names.length;
-    const { waitMs } = wanted;
     let limit: Fault | undefined;
     let isTry = waitMs === 0;
     // A client that had to wait for its session does not wait behind others again.
@@ -481,7 +479,8 @@ export class EtcdStore implements Store {
         const values = { waiting, granted: grantedValue(waiting, this.#moment) };
         return this.#transactions.acquire(guard, request, { taken, ...values, isTry, isRepeated, onlyWaits });
       };
-      const decide = () => this.#sessions.decide(session, build, { fences: true, isNew });
+      const how = { fences: true, isNew, names: (isTry ? taken : names).length };
+      const decide = () => this.#sessions.decide(session, build, how);
       const lane = this.#laneAt(names, session, { count: taken.length, isCostly: this.#isCostly(wanted) });
       const outcome = await this.#inLane(lane, decide, request);
       if (isUnsure) return session.epoch;
@@ -644,7 +643,7 @@ export class EtcdStore implements Store {
     if (waitCreated === 0) return undefined;
     const outcome = await this.#sessions.decide(session, (guard) => {
       return this.#transactions.withdraw(guard, request, waitCreated);
-    });
+    }, { names: request.names.length });
     if (!outcome || outcome.succeeded) return undefined;
     return outcome.answers.slice(1).flatMap(({ entries }) => entries)[0]?.created;
   }
@@ -807,7 +806,7 @@ export class EtcdStore implements Store {
             conversion,
             moment: this.#moment,
           });
-        }).finally(() => lane && this.#lanes.leave(lane));
+        }, { names: lock.places.length }).finally(() => lane && this.#lanes.leave(lane));
         const alone = outcome?.answers[1]?.branch;
         if (!outcome || outcome.succeeded || alone?.succeeded) return;
         const converted = alone?.answers[0]?.entries[0];
@@ -1217,7 +1216,7 @@ export class EtcdStore implements Store {
       const { created } = lock.place;
       const outcome = await this.#sessions.decide(lock.session, (guard) => {
         return this.#transactions.rewrite(guard, lock, written());
-      }, { fences });
+      }, { fences, names: lock.places.length });
       // Its time may have ended before etcd answered.
       if (!outcome || outcome.succeeded) return outcome !== undefined && lock.state === "held";
       // A conversion that waited may have been done since: then the lock has other keys.
@@ -1390,7 +1389,7 @@ export class EtcdStore implements Store {
     const own = this.#layout.session(session.id);
     return this.#sessions.decide(session, ({ epoch }) => {
       return { when: [unchanged(own, epoch)], then: keys.map(remove), otherwise: [get(own)] };
-    });
+    }, { names: keys.length });
   }
 
   #deleteLater(session: EtcdSession, keys: readonly string[]): void {
@@ -1954,7 +1953,7 @@ export class EtcdStore implements Store {
         converts
           ? this.#transactions.withdrawConversion(guard, request, { key: converts.key, mode })
           : this.#transactions.withdraw(guard, request, created),
-        { session: id, account: "all overdue waits" },
+        { session: id, account: "all overdue waits", names: request.names.length },
       );
     } catch (error) {
       if (!(error instanceof EtcdFault)) throw error;
@@ -2190,7 +2189,8 @@ export class EtcdStore implements Store {
         return this.#transactions.promote(guard, { ...promotion, ...present }, this.#moment);
       };
       const lane = this.#laneAt(promotion.names, session);
-      const outcome = await this.#inLane(lane, () => this.#sessions.decide(session, build));
+      const names = promotion.value.names.length;
+      const outcome = await this.#inLane(lane, () => this.#sessions.decide(session, build, { names }));
       // Until the mirror has the change, the wait is still the first one there.
       if (outcome?.succeeded) await this.reached(outcome.revision);
       return outcome?.succeeded ?? true;

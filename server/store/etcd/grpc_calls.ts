@@ -8,6 +8,7 @@
  *
  * @module
  */
+import { Buffer } from "node:buffer";
 import { create, type MessageInitShape } from "@bufbuild/protobuf";
 import { type CallOptions, Code, ConnectError, createClient, type Interceptor } from "@connectrpc/connect";
 import { createGrpcTransport, Http2SessionManager } from "@connectrpc/connect-node";
@@ -635,7 +636,6 @@ function reasonOf(code: Code, message: string): FaultReason {
   return "failed";
 }
 
-const ENCODER = new TextEncoder();
 const DECODER = new TextDecoder();
 
 function txnInit({ when, then, otherwise }: Transaction): MessageInitShape<typeof TxnRequestSchema> {
@@ -660,7 +660,7 @@ function operationInit(operation: Operation): MessageInitShape<typeof RequestOpS
   switch (operation.do) {
     case "put": {
       const { key, value, lease = 0 } = operation;
-      const put = { key: ENCODER.encode(key), value: ENCODER.encode(value), lease: BigInt(lease) };
+      const put = { key: Buffer.from(key), value: Buffer.from(value), lease: BigInt(lease) };
       return { request: { case: "requestPut", value: put } };
     }
     case "delete":
@@ -672,8 +672,11 @@ function operationInit(operation: Operation): MessageInitShape<typeof RequestOpS
   }
 }
 
-function rangeInit({ key, end }: { readonly key: string; readonly end?: string | undefined }) {
-  return { key: ENCODER.encode(key), ...(end === undefined ? {} : { rangeEnd: ENCODER.encode(end) }) };
+/** `Buffer.from` takes half the time of a TextEncoder, which allocates memory for each key. */
+function rangeInit(
+  { key, end }: { readonly key: string; readonly end?: string | undefined },
+): { key: Uint8Array; rangeEnd?: Uint8Array } {
+  return { key: Buffer.from(key), ...(end === undefined ? {} : { rangeEnd: Buffer.from(end) }) };
 }
 
 function branchOf({ succeeded, responses }: TxnResponse): Branch {

@@ -267,9 +267,12 @@ export class EtcdSessions {
         continue;
       }
       try {
-        const sentMs = clock.now();
+        let sentMs = firstMs;
         const ttlS = Math.ceil((leaseMs + graceMs) / 1_000);
-        const grant = async () => session.stage === "opening" && await calls.grantLease(session.lease, ttlS);
+        const grant = async () => {
+          sentMs = clock.now();
+          return session.stage === "opening" && await calls.grantLease(session.lease, ttlS);
+        };
         const was = await this.#limiter.run(grant, { ...session.caller, isNew: true, endsWithSession: true });
         if (!was && attempt === 0) session.lease = 0;
         if (!was) return;
@@ -388,11 +391,12 @@ export class EtcdSessions {
    * attempt or, if a full database refuses that, before the next such transaction. Resolves to undefined when
    * it was given up, or the session has ended. Throws an {@link EtcdFault} when etcd refuses; an ambiguous
    * one after an attempt that may have been carried out. With `needsRoom` it then waits for room instead.
+   * `isNew` and `names` are those of {@link CallPriority}.
    */
   async decide(
     session: EtcdSession,
     build: (guard: Guard, isRepeated: boolean) => Transaction | undefined,
-    { fences = false, isNew = false, needsRoom = false } = {},
+    { fences = false, isNew = false, needsRoom = false, names = 1 } = {},
   ): Promise<Outcome | undefined> {
     let isRepeated = false;
     let sentEpoch = 0;
@@ -410,7 +414,7 @@ export class EtcdSessions {
           await this.#fence(session, { above: session.doubtfulEpoch });
           continue;
         }
-        const priority = { ...session.caller, isNew: isNew && !isRepeated, endsWithSession: true };
+        const priority = { ...session.caller, isNew: isNew && !isRepeated, endsWithSession: true, names };
         const outcome = await this.#limiter.run(send, priority);
         if (!outcome || outcome.succeeded || this.#isCurrent(session, sentEpoch, outcome)) return outcome;
       } catch (error) {

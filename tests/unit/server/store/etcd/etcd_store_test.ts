@@ -718,6 +718,42 @@ Deno.test("[P-86] EtcdStore makes few calls, and ends few of many locks, before 
   deepEqual([store.lockCount, stage.etcd.keys().filter((key) => key.startsWith("t/h/"))], [0, []]);
 });
 
+Deno.test("[P-86] EtcdStore makes fewer calls before the sockets have a turn when they have many names", async () => {
+  await using stage = new FakeEtcdStage({ daemons: 1 });
+  await playOnStores(stage, "a 1 EX -> +a1");
+  const [store, session] = [stage.stores[0]!, "a" as SessionId];
+  const commands: Readonly<Record<string, (lock: number) => void>> = {
+    acquire(request) {
+      const names = Array.from({ length: 32 }, (_, index) => `${request}/${index + 10}`);
+      store.acquire({ session, request, names, mode: "EX", waitMs: 0, ttlMs: 60_000 }, 0);
+    },
+    renew: (lock) => store.renew({ session, request: 100 + lock, lock }),
+    release: (lock) => store.release({ session, request: 200 + lock, lock }),
+  };
+  for (const [what, command] of Object.entries(commands)) {
+    const [look, before] = [holdSocketsUp(stage), stage.etcd.transactions];
+    for (let lock = 2; lock < 18; lock++) command(lock);
+    await breathe();
+    const calls = stage.etcd.transactions - before;
+    look();
+    await stage.settle();
+    ok(calls <= 4, `${calls} calls to ${what}`);
+    equal(store.lockCount, what === "release" ? 1 : 17);
+  }
+});
+
+Deno.test("[P-86] EtcdStore has no more work with unsent acquires once their session has ended", async () => {
+  await using stage = new FakeEtcdStage({ daemons: 1 });
+  await playOnStores(stage, "b 1 EX -> +b1");
+  let looks = 0;
+  const names = new Proxy(["x", "y"], { get: (...access) => (looks++, Reflect.get(...access)) });
+  const { store, session } = askMany(stage, Array(100).fill({ names, mode: "PR", waitMs: Infinity }));
+  void store.endSession(session);
+  looks = 0;
+  await stage.settle();
+  equal(looks, 0);
+});
+
 Deno.test("[P-86] EtcdStore does few commands that need no call before the sockets have a turn", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
   await playOnStores(stage, "a 1 EX -> +a1");
