@@ -5,6 +5,7 @@
  *
  * @module
  */
+import { Buffer, isAscii } from "node:buffer";
 import { LIFE_MS_MAX, LIFE_MS_MIN } from "../../client/protocol/limits.ts";
 import { lockNameFault, lockNameOf, textOf } from "../../client/protocol/names.ts";
 import { shown } from "../../client/protocol/codec.ts";
@@ -78,6 +79,18 @@ async function answerText(work: () => Promise<string>): Promise<Answer> {
 export function errorAsFalse(path: string, answer: Answer): Answer {
   if (answer.status < 400 || !/^\/(get|release)Lock(\/|$)/.test(path)) return answer;
   return { ...answer, headers: { ...answer.headers, ...TEXT }, body: "false" };
+}
+
+/**
+ * Percent-encodes the bytes beyond ASCII in the address, if these are the first bytes of a request of either
+ * form. Its programs may send them as they are, which `node:http` refuses.
+ */
+export function encodeAddress(start: Buffer): Buffer {
+  if (isAscii(start)) return start;
+  const encode = (text: string) =>
+    text.replace(/[\x80-\xff]/g, (byte) => `%${byte.charCodeAt(0).toString(16)}`);
+  const text = start.toString("latin1").replace(/^[A-Z]+ \/(get|release)[Ll]ock[^ \r\n]*/, encode);
+  return Buffer.from(text, "latin1");
 }
 
 /** Returns the parameters of the query, decoded like the parts of a path. */

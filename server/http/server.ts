@@ -29,7 +29,7 @@ import {
 } from "../transport/port.ts";
 import { type Client, type Connections, type HttpConnection, httpShare } from "../transport/connections.ts";
 import { acceptWebSocket, upgradeFault } from "../transport/websocket.ts";
-import { errorAsFalse } from "./double_dutch.ts";
+import { encodeAddress, errorAsFalse } from "./double_dutch.ts";
 import { problemAnswer, Refusal } from "./problem.ts";
 import {
   accessFor,
@@ -426,7 +426,7 @@ export class HttpServer {
   #refuse(error: Error & { readonly code?: string; readonly rawPacket?: Uint8Array }, socket: Socket): void {
     if (!socket.writable || error.code === "ECONNRESET") return void socket.destroy();
     const { tcpPort, connections } = this.#options;
-    const first = error.rawPacket ?? new Uint8Array();
+    const first = this.#bySocket.get(socket)?.start ?? error.rawPacket ?? new Uint8Array();
     const isNative = first[0] === "{".charCodeAt(0);
     const isTls = first[0] === TLS_HANDSHAKE;
     if (isNative || isTls) {
@@ -458,6 +458,8 @@ class Connection implements HttpConnection, Client {
   answered: Promise<void> = Promise.resolve();
   /** The request that is being answered, and the next one if its head was parsed with the end of that. */
   readonly requests: IncomingMessage[] = [];
+  /** The first bytes of the request that is being parsed or answered. */
+  start: Buffer | undefined;
   /** What was received and not parsed yet. */
   #unread: Buffer = NOTHING;
   /** Whether it is being parsed, or waits for that. */
@@ -515,6 +517,7 @@ class Connection implements HttpConnection, Client {
   /** The first request was answered. */
   goOn(): void {
     this.requests.shift();
+    this.start = undefined;
     void this.#parseNext();
   }
 
@@ -522,7 +525,7 @@ class Connection implements HttpConnection, Client {
   leave(): Uint8Array {
     this.#leave();
     const unread = this.#unread;
-    this.#unread = NOTHING;
+    this.#unread = this.start = NOTHING;
     return unread;
   }
 
@@ -544,7 +547,8 @@ class Connection implements HttpConnection, Client {
           const next = end < 0 ? first : first.subarray(0, end + HEAD_END.length);
           const isLast = next.length === this.#unread.length;
           this.#unread = isLast ? NOTHING : this.#unread.subarray(next.length);
-          this.#parse(next);
+          const isStart = !this.start && this.requests.length === 0;
+          this.#parse(isStart ? this.start = encodeAddress(next) : next);
         }
       }, { signal: this.#closed.signal });
       if (parsed) await parsed;

@@ -38,8 +38,11 @@ export function wrongPortAnswer(first: Uint8Array, message: string): string {
   if (first[0] === "{".charCodeAt(0)) {
     return JSON.stringify({ id: null, ok: false, error: { code: "BAD_REQUEST", message } }) + "\n";
   }
-  return "HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Type: text/plain; charset=utf-8\r\n" +
-    `Content-Length: ${message.length + 1}\r\n\r\n${message}\n`;
+  // Programs of DoubleDutch's old form take any other body for the key of their lock [D-1].
+  const wantsFalse = /^\S+ \/(get|release)Lock\b/.test(new TextDecoder().decode(first.subarray(0, 32)));
+  const [reason, body] = wantsFalse ? [message, "false"] : ["Bad Request", `${message}\n`];
+  return `HTTP/1.1 400 ${reason}\r\nConnection: close\r\nContent-Type: text/plain; charset=utf-8\r\n` +
+    `Content-Length: ${body.length}\r\n\r\n${body}`;
 }
 
 export class Port {

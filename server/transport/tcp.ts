@@ -40,7 +40,8 @@ const OPENING_BRACE = 0x7b;
 const TLS_MAJOR_VERSION = 3;
 const ENCODER = new TextEncoder();
 
-const HTTP_REQUEST = /^[A-Z]+ [^ ]+ HTTP\/1/;
+/** Its version may be behind a long address. */
+const HTTP_REQUEST = /^(?:[A-Z]+ [^ ]+ HTTP\/1|(?:GET|POST|PUT|DELETE) \/)/;
 
 /**
  * Accepts connections until the port is closed, and serves them until they end. HTTP clients are told to use

@@ -2,6 +2,7 @@
 import { deepEqual, equal, match, notEqual } from "node:assert/strict";
 import { startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
+import { rawHttp } from "../support/raw_http.ts";
 import { connectRaw } from "../support/raw_peer.ts";
 import { RestPeer } from "../support/rest_peer.ts";
 import { testHttpScenarios } from "./http_scenario.ts";
@@ -144,6 +145,29 @@ testDutch("[D-1] no error of the old form could be taken for a key", async (peer
   for (const [line, status, headers = {}] of asked) {
     const answer = await peer.ask(line, { headers });
     deepEqual([answer.status, answer.body], [status, "false"], line);
+  }
+});
+
+testDutch(
+  "[D-1] [P-89] a request that cannot be read, or is at the wrong port, gets false",
+  async (_, daemon) => {
+    const asked = [
+      [daemon.httpPort, "a b"],
+      [daemon.httpPort, "a".repeat(20_000)],
+      [daemon.tcpPort, "a"],
+      [daemon.tcpPort, "a".repeat(2_000)],
+    ] as const;
+    for (const [port, name] of asked) {
+      const { text } = await rawHttp(port, [`GET /getLock/${name} HTTP/1.1`, "Host: localhost"]);
+      match(text, /^HTTP\/1.1 400 Cannot .*\r\nContent-Length: 5\r\n\r\nfalse/s);
+    }
+  },
+);
+
+testDutch("[D-10] a text beyond ASCII need not be percent-encoded", async (peer, { httpPort }) => {
+  for (const [path, name] of [["/getLock/", "büro"], ["/getlock?lockname=", "voilà"]]) {
+    equal((await rawHttp(httpPort, [`GET ${path}${name} HTTP/1.1`, "Host: localhost"])).status, 200);
+    equal((await peer.ask(`GET /getLock/${encodeURIComponent(name!)}`)).body, "false");
   }
 });
 
