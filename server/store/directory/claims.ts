@@ -212,10 +212,12 @@ export class LocalClaims implements Claims {
   }
 
   /**
-   * Opens the file of a name without a lock here. The file of a dead daemon is then removed like any idle
+   * Opens a file without a lock here. The file of a dead daemon is then removed like any idle
    * file, but not before the end of its grace.
    */
-  sweep(name: string): void {
+  sweep(fileName: string): void {
+    const name = lockNameOf(fileName);
+    if (name === undefined) return this.#files.removeHashed(fileName, (head) => !this.#marks.areOver(head));
     const file = this.#files.find(name);
     if (!file) return;
     const isFree = file.move("EX") >= 0 && this.#calls.read(file.fd, this.#head.fill(0), 0) >= 0;
@@ -724,11 +726,7 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
     this.#ledger.tidy();
     const lost = this.#ledger.look() ? this.#files.giveUpAll() : this.#files.giveUpDeleted();
     for (const name of lost) this.#host.lose(name, now);
-    for (const fileName of this.#unswept.splice(0)) {
-      const name = lockNameOf(fileName);
-      if (name === undefined) this.#files.removeHashed(fileName);
-      else this.sweep(name);
-    }
+    for (const fileName of this.#unswept.splice(0)) this.sweep(fileName);
     this.#listSome();
     this.#closeIdle(now);
     const isNeeded = this.#files.size > 0 || this.#isSweeping || !this.#ledger.usable;

@@ -136,6 +136,7 @@ export class DirectoryStore extends LockTable implements Store {
       run,
       commit: () => store.commit(),
       leftOn: (slot, run, name) => journals.leftOn({ slot, run }, name),
+      isOver: (slot, run) => journals.isOver({ slot, run }),
       holderOf: (name, run) => journals.holderOf(name, run),
       break: (breaking, isMeant) => journals.break(breaking, isMeant),
     };

@@ -91,6 +91,8 @@ export interface Runs {
    * undefined if only the mark says it. Absent where that is not known.
    */
   leftOn?(slot: number, run: number, name: string): Left | undefined;
+  /** Whether nothing is left of that run on any name. */
+  isOver?(slot: number, run: number): boolean;
   /** Returns a client that has a lock on `name` of a run that has ended. */
   holderOf?(name: string, run: number): Party | undefined;
   /** Ends the locks with that token, on the slots that are meant, of such daemons; returns who had them. */
@@ -200,6 +202,15 @@ export class GraceMarks {
       if (!left) file.idleMs = Math.max(file.idleMs, file.marks.untilMs(slot, mark, this.#clock.now()));
     }
     if (untold.length > 0) this.#wipe(file, head, untold);
+  }
+
+  /** Whether all marks in a file are of runs of which nothing is left. */
+  areOver(head: Uint8Array): boolean {
+    for (let slot = 0; slot < MARK_SLOTS; slot++) {
+      const mark = readMark(head, slot);
+      if (mark && !this.runs.isOver?.(slot, runOf(mark))) return false;
+    }
+    return true;
   }
 
   /** Leaves a mark of this daemon for a lock of a dead run that it continues. Throws a TokenError. */

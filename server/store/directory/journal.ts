@@ -631,10 +631,14 @@ export class Journals implements SessionJournals {
     if (known) this.#read(known);
     const journal = known ?? this.#all()?.find(isIts);
     if (journal) return journal.run?.isLate ? undefined : this.#leftIn(journal, name);
-    const fd = this.#calls.open(this.#endedPath({ run, slot }), "existing");
-    if (fd < 0) return undefined;
-    this.#calls.close(fd);
-    return NOTHING_LEFT;
+    return this.isOver({ run, slot }) ? NOTHING_LEFT : undefined;
+  }
+
+  /** Whether the journal of a run was deleted, so that all its grace marks count for nothing. */
+  isOver(run: Run): boolean {
+    const fd = this.#calls.open(this.#endedPath(run), "existing");
+    if (fd >= 0) this.#calls.close(fd);
+    return fd >= 0;
   }
 
   #leftIn(journal: DeadJournal, name: string): Left {

@@ -114,10 +114,10 @@ export class LockFiles {
   }
 
   /**
-   * Removes the file of a name that is stored only as a hash, if it is unused. One with a grace mark stays:
-   * the journal of its daemon has the name.
+   * Removes the file of a name that is stored only as a hash, if it is unused. `isMarked` says whether a
+   * grace mark in it still counts.
    */
-  removeHashed(fileName: string): void {
+  removeHashed(fileName: string, isMarked: typeof hasMarks): void {
     if (!HASHED_NAME.test(fileName)) return;
     const { calls, directory } = this.#options;
     const path = `${directory}/${fileName}`;
@@ -126,7 +126,7 @@ export class LockFiles {
     const fd = calls.open(path, "existing");
     const file = new LockFile(calls, fileName, path, fd, false, 0);
     if (fd < 0 || this.#adopt(file, fd)) return;
-    this.#remove(file);
+    this.#remove(file, isMarked);
     calls.close(fd);
   }
 
@@ -326,11 +326,11 @@ export class LockFiles {
   }
 
   /** Removes a file if this daemon may, and no other one uses it. */
-  #remove(file: LockFile): void {
+  #remove(file: LockFile, isMarked = hasMarks): void {
     const { calls } = this.#options;
     if (file.move("EX") < 0) return;
     const [opened, named] = [emptyStatus(), emptyStatus()];
-    if (!this.#ours(file) || calls.status(file.fd, opened) < 0 || opened.links !== 1) return;
+    if (!this.#ours(file, isMarked) || calls.status(file.fd, opened) < 0 || opened.links !== 1) return;
     const other = calls.open(file.path, "existing");
     if (other < 0) return;
     const same = calls.status(other, named) >= 0 && sameFile(opened, named);
@@ -338,9 +338,9 @@ export class LockFiles {
     if (same) calls.unlink(file.path);
   }
 
-  #ours(file: LockFile): boolean {
+  #ours(file: LockFile, isMarked: typeof hasMarks): boolean {
     const head = this.#head.fill(0);
-    if (this.#options.calls.read(file.fd, head, 0) < 0 || hasMarks(head)) return false;
+    if (this.#options.calls.read(file.fd, head, 0) < 0 || isMarked(head)) return false;
     if (readNumber(head, 0, "T") >= 0) {
       const origin = readOrigin(head, 0);
       // Another daemon that wrote the first record could not know that this one created the file.

@@ -100,6 +100,21 @@ for (const isFull of [false, true]) {
   });
 }
 
+Deno.test("so is one whose name is a hash, once the journal of its daemon is gone", () => {
+  using bench = new StoreBench();
+  const name = "a".padEnd(200, ":");
+  const killed = bench.daemon({ saves: true });
+  killed.grant(1, "EX", { name, graceMs: 5_000 });
+  killed.kill();
+  bench.daemon({ saves: true });
+  bench.pass(2 * TIDY_INTERVAL_MS);
+  deepEqual(bench.lockFiles(), [lockFileName(name)]);
+  bench.nowMs += 100_000;
+  bench.daemon({ saves: true });
+  bench.pass(2 * TIDY_INTERVAL_MS);
+  deepEqual(bench.lockFiles(), []);
+});
+
 Deno.test("so are hundreds, and the directory is read in pieces: a client may have filled it", () => {
   using bench = new StoreBench();
   const killed = bench.daemon();
