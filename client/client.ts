@@ -140,9 +140,10 @@ export class Requester {
     const { clock } = this.#failover;
     const startMs = clock.now();
     const turn = this.#failover.nextTurn();
-    // Refuses an invalid `wait` by name, before anything is sent.
-    const isWaiting = wait === undefined || wait > 0;
-    const left = () => wait && Math.max(0, Math.ceil(startMs + wait - clock.now()));
+    // An invalid `wait` stays as it is, so that it is refused by name before anything is sent.
+    const isTimed = typeof wait === "number" && wait > 0;
+    const isWaiting = wait === undefined || isTimed;
+    const left = () => isTimed ? Math.max(0, Math.ceil(startMs + wait - clock.now())) : wait;
     let hasMoved = false;
     for (let leftMs = wait, failures = 0;; leftMs = left()) {
       // With a session, requests are sent in the order in which they were made: do not await then.

@@ -204,6 +204,8 @@ class Client:
                 access_key = functools.partial(_read, settings["DISTRILOCK_ACCESS_KEY_FILE"])
         servers = servers.split(",") if isinstance(servers, str) else servers
         self._servers = [_address(server) for server in servers]
+        if not self._servers:
+            raise ValueError("Cannot use servers=[]: want one at least")
         self._name = _shown(getpass.getuser) if name is None else name
         self._host = _shown(socket.gethostname) if host is None else host
         self._grace = None if grace is None else _seconds("grace", grace)
@@ -1311,6 +1313,8 @@ class _Attempt(threading.Thread):
         client = self._session._client
         try:
             key = client._access_key() if callable(client._access_key) else client._access_key
+            if not isinstance(key, (str, type(None))):
+                raise TypeError(f"Cannot use an access_key of type {type(key).__name__}: want a str")
             self.key = key and key.strip()
             self.connection = _dial(self.address, self.timeout, client._ca_file)
             self.connection.setblocking(False)

@@ -655,6 +655,13 @@ class ClientTest(unittest.TestCase):
                 call(**{option: odd})
             self.assertEqual(str(caught.exception), f"Cannot use {option}={odd!r}: want a number of seconds")
 
+    def test_connect_names_the_argument_that_is_wrong(self) -> None:
+        self.assertRaisesRegex(ValueError, "Cannot use servers", distrilock.connect, [])
+        keys: List[Any] = [b"key", lambda: b"key"]
+        for key in keys:
+            with self.assertRaisesRegex(TypeError, "Cannot use an access_key of type bytes"):
+                distrilock.connect(GUARDED, ca_file=CA, access_key=key)
+
     def test_mistakes_that_would_go_unnoticed_are_refused(self) -> None:
         misspelt: Any = {"on_loss": print}
         self.assertRaisesRegex(TypeError, "Cannot use on_loss: want ", self.client.acquire, "a", **misspelt)

@@ -970,6 +970,18 @@ Deno.test("[I-17] Client.acquire does not ask again for a lock whose wait ran ou
   equal(await acquiring, "TIMEOUT");
 });
 
+Deno.test("Client.acquire refuses a wait that is no time, also when it first needs a new session", async () => {
+  for (const wait of [-1, "5000" as unknown as number]) {
+    const opened = await openClient({ reconnect: true });
+    opened.server.cut();
+    await settle();
+    const acquiring = opened.client.acquire("a", { wait }).catch(({ code }) => code);
+    await arrive(opened);
+    deepEqual(opened.network.server.received, []);
+    equal(await acquiring, "BAD_REQUEST");
+  }
+});
+
 Deno.test("Client.close says bye, so that a session with a grace ends at once", async () => {
   const opened = await openGraceful();
   await grantedLock(opened, "a");
