@@ -42,7 +42,10 @@ const FIELDS = {
       module: "./mod.js",
       require: { types: "./commonjs/mod.d.ts", default: "./commonjs/mod.js" },
     },
-    "./worker": { browser: "./worker/browser/worker.js", default: "./worker/worker.js" },
+    "./worker": {
+      browser: "./worker/browser/distrilock_worker.js",
+      default: "./worker/distrilock_worker.js",
+    },
     "./package.json": "./package.json",
   },
   // For what knows no `exports`: TypeScript with `moduleResolution` node10, bundlers of old.
@@ -57,7 +60,11 @@ const FIELDS = {
   },
   engines: { node: ">=20" },
   // Programs; all other modules can be left out when nothing of them is used.
-  sideEffects: ["./cli/distrilock.js", "./worker/worker.js", "./worker/browser/worker.js"],
+  sideEffects: [
+    "./cli/distrilock.js",
+    "./worker/distrilock_worker.js",
+    "./worker/browser/distrilock_worker.js",
+  ],
 };
 
 /** Makes the tarball in a directory, which is made if missing, and gives its path. Needs `tar` and `npm`. */
@@ -107,7 +114,7 @@ async function finish(directory: string): Promise<void> {
  */
 function nameWorkers(code: string): string {
   if (!code.includes("import.meta.url")) return code;
-  return code.replace(`new URL("./worker.ts",`, `new URL("./worker.js",`)
+  return code.replace(`new URL("./distrilock_worker.ts",`, `new URL("./distrilock_worker.js",`)
     .replace(`from "node:worker_threads"`, `from "worker_threads"`);
 }
 

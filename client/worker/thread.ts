@@ -33,7 +33,7 @@ function startOwn(): Worker {
     // A worker inherits this flag, which is for the text of a program only. It may not be given all others.
     const execArgv = process.execArgv?.some((flag) => flag.startsWith("--input-type")) ? [] : undefined;
     // Bundlers recognise this expression, and include the program.
-    return new Worker(new URL("./worker.ts", import.meta.url), { execArgv });
+    return new Worker(new URL("./distrilock_worker.ts", import.meta.url), { execArgv });
   } catch (cause) {
     // Node's own words name the permission that is missing.
     if (Object(cause).code === "ERR_ACCESS_DENIED") throw cause;

@@ -279,7 +279,7 @@ Deno.test("[I-12] a step of the wall clock that only the worker has seen lengthe
   const worker = `${directory.path}/worker.mjs`;
   Deno.writeTextFileSync(
     worker,
-    `import "${import.meta.resolve("../../client/worker/worker.ts")}";
+    `import "${import.meta.resolve("../../client/worker/distrilock_worker.ts")}";
     let aheadMs = 0;
     const { now } = Date;
     Date.now = () => now() + aheadMs;

@@ -48,7 +48,8 @@ async function withWebpack() {
 
 /** With esbuild, which has to be told of the worker. */
 async function withEsbuild() {
-  const entryPoints = { main: entry, worker: "@distrilock/client/worker" };
+  // The project has a worker.js of its own, which the client must not run.
+  const entryPoints = { main: entry, worker: entry, distrilock_worker: "@distrilock/client/worker" };
   const builds = [["browser", "esm", "esbuild"], ["node", "esm", "esbuild-esm"], [
     "node",
     "cjs",
@@ -86,7 +87,7 @@ async function withVite() {
       build: { outDir: `out/${name}`, rollupOptions: { input: { main: entry }, output } },
     });
   }
-  const input = { main: entry, worker: "@distrilock/client/worker" };
+  const input = { main: entry, distrilock_worker: "@distrilock/client/worker" };
   await vite.build({
     ...common,
     ssr: { noExternal: true },
@@ -100,8 +101,8 @@ await withVite();
 
 const [, , url] = process.argv;
 const workers = {
-  "vite-node/main.js": new URL("out/vite-node/worker.js", import.meta.url),
-  "esbuild-cjs/main.cjs": `${here}/out/esbuild-cjs/worker.cjs`,
+  "vite-node/main.js": new URL("out/vite-node/distrilock_worker.js", import.meta.url),
+  "esbuild-cjs/main.cjs": `${here}/out/esbuild-cjs/distrilock_worker.cjs`,
 };
 const tokens = {};
 for (

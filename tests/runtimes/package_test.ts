@@ -13,7 +13,7 @@ const CLIENT = new URL("../../client/", import.meta.url);
 const CONSUMER = new URL("./consumer.ts", import.meta.url);
 
 /** Modules that do something when they are loaded. */
-const PROGRAMS = /^(?:cli\/distrilock|worker\/(?:browser\/)?worker)\.js$/;
+const PROGRAMS = /^(?:cli\/distrilock|worker\/(?:browser\/)?distrilock_worker)\.js$/;
 
 const NODE = { lib: ["es2022"], types: ["node"] } as const;
 const BROWSER = { lib: ["es2022", "dom"], types: [] } as const;
@@ -83,8 +83,8 @@ Deno.test("the package's manifest says what npm and bundlers have to know", asyn
   equal(manifest.type, "module");
   deepEqual(manifest.sideEffects, [
     "./cli/distrilock.js",
-    "./worker/worker.js",
-    "./worker/browser/worker.js",
+    "./worker/distrilock_worker.js",
+    "./worker/browser/distrilock_worker.js",
   ]);
   equal(manifest.engines.node, ">=20");
   deepEqual(manifest.bin, { distrilock: "cli/distrilock.js" });

@@ -29,7 +29,7 @@ export function startThread(program: string | URL | undefined): Thread {
 function startOwn(): Worker {
   try {
     // Bundlers recognise this expression, and include the program.
-    return new Worker(new URL("./worker.ts", import.meta.url), { type: "module" });
+    return new Worker(new URL("./distrilock_worker.ts", import.meta.url), { type: "module" });
   } catch (cause) {
     // A shared worker or a service worker can start none.
     if (typeof Worker === "undefined") throw new TypeError('Cannot have liveness "process": no Worker here');

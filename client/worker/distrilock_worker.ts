@@ -1,5 +1,6 @@
 /**
- * The program of the renewal worker for Node, Deno and Bun.
+ * The program of the renewal worker for Node, Deno and Bun. A bundle looks for it by this name among its own
+ * files, where `worker.js` may be a program of the user.
  *
  * @module
  */
