@@ -5,7 +5,6 @@
  *
  * @module
  */
-import { Buffer, isAscii } from "node:buffer";
 import { LIFE_MS_MAX, LIFE_MS_MIN } from "../../client/protocol/limits.ts";
 import { lockNameFault, lockNameOf, textOf } from "../../client/protocol/names.ts";
 import { shown } from "../../client/protocol/codec.ts";
@@ -81,18 +80,6 @@ export function errorAsFalse(path: string, answer: Answer): Answer {
   return { ...answer, headers: { ...answer.headers, ...TEXT }, body: "false" };
 }
 
-/**
- * Percent-encodes the bytes beyond ASCII in the address, if these are the first bytes of a request of either
- * form. Its programs may send them as they are, which `node:http` refuses.
- */
-export function encodeAddress(start: Buffer): Buffer {
-  if (isAscii(start)) return start;
-  const encode = (text: string) =>
-    text.replace(/[\x80-\xff]/g, (byte) => `%${byte.charCodeAt(0).toString(16)}`);
-  const text = start.toString("latin1").replace(/^[A-Z]+ \/(get|release)[Ll]ock[^ \r\n]*/, encode);
-  return Buffer.from(text, "latin1");
-}
-
 /** Returns the parameters of the query, decoded like the parts of a path. */
 function queryOf({ query }: HttpRequest): URLSearchParams {
   return new URLSearchParams(query.replace(ESCAPES, (run) => encodeURIComponent(percentDecoded(run))));
@@ -161,9 +148,10 @@ class DutchLocks {
       onEnd,
       foundBy: null,
     }).catch((error) => {
-      // The command is valid: others use the name with slots, which this dialect does not know.
-      const isSlotted = error instanceof Refusal && error.error.code === "BAD_REQUEST";
-      throw isSlotted ? new Refusal({ ...error.error, code: "BUSY" }) : error;
+      // The command is valid: others use the name with slots, which this dialect does not know. Or a very
+      // short lifetime was over before the answer.
+      const isMissed = error instanceof Refusal && ["BAD_REQUEST", "NOT_HELD"].includes(error.error.code);
+      throw isMissed ? new Refusal({ ...error.error, code: "BUSY" }) : error;
     });
     const key = this.#locks.keyOf(lock);
     if (!held.hasEnded) this.#held.set(name, { lock, key });

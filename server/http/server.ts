@@ -17,6 +17,7 @@ import { WAIT_MS_MAX } from "../../client/protocol/limits.ts";
 import type { Log } from "../base/log.ts";
 import { Shares } from "../base/shares.ts";
 import type { Converse, Dialects } from "../dialect/conversation.ts";
+import { isGob } from "../dialect/legacy.ts";
 import { accessOf, type Gate, isAccess } from "../session/access.ts";
 import {
   decrypt,
@@ -29,7 +30,7 @@ import {
 } from "../transport/port.ts";
 import { type Client, type Connections, type HttpConnection, httpShare } from "../transport/connections.ts";
 import { acceptWebSocket, upgradeFault } from "../transport/websocket.ts";
-import { encodeAddress, errorAsFalse } from "./double_dutch.ts";
+import { errorAsFalse } from "./double_dutch.ts";
 import { problemAnswer, Refusal } from "./problem.ts";
 import {
   accessFor,
@@ -53,6 +54,8 @@ const PIPELINED_BYTES_MAX = 100_000;
 const UNPARSED_BYTES_MAX = 4 * PIPELINED_BYTES_MAX;
 /** How much is parsed until others can have a turn, in bytes: a body may come in chunks of one byte. */
 const PARSED_BYTES_MAX = 4_096;
+/** Enough for the method of a request and the beginning of its path, in bytes. */
+const BEGINNING_BYTES = 128;
 /** Headers of a request, at most: each takes longer than the one before it, 1,000 take 4 ms. */
 const HEADERS_MAX = 100;
 /** Requests that wait for their turn although their clients have left, at most: each may have 80 KB. */
@@ -225,7 +228,9 @@ export class HttpServer {
       });
     });
     try {
-      const answer = await this.#respond(request, connection);
+      const answer = request instanceof HttpRequest
+        ? await this.#respond(request, connection)
+        : errorAsFalse(incoming.url ?? "", request);
       // A turn also makes room for the answer.
       connections.turn(() => connections.commit());
       const more = request instanceof HttpRequest ? pages.corsHeaders(request.headers) : {};
@@ -255,8 +260,7 @@ export class HttpServer {
   }
 
   /** Answers a request when it is scheduled, whatever it asks for. */
-  async #respond(request: HttpRequest | Answer, connection: Connection): Promise<Answer> {
-    if (!(request instanceof HttpRequest)) return request;
+  async #respond(request: HttpRequest, connection: Connection): Promise<Answer> {
     const { peer } = connection;
     // Who sends no access key may still ask whether the daemon is well.
     const access = request.headers.has("authorization") ? accessFor(request, this.#options.gate) : undefined;
@@ -345,7 +349,7 @@ export class HttpServer {
     const outgoing = new ServerResponse(incoming);
     outgoing.assignSocket(socket);
     outgoing.shouldKeepAlive = false;
-    send(await this.#afterPause(refusal), outgoing);
+    send(await this.#afterPause(errorAsFalse(incoming.url ?? "", refusal)), outgoing);
     // Not `end`: the timers of the server ignore a connection after an upgrade request, so it could stay open
     // for ever.
     socket.destroySoon();
@@ -426,25 +430,27 @@ export class HttpServer {
   #refuse(error: Error & { readonly code?: string; readonly rawPacket?: Uint8Array }, socket: Socket): void {
     if (!socket.writable || error.code === "ECONNRESET") return void socket.destroy();
     const { tcpPort, connections } = this.#options;
-    const first = this.#bySocket.get(socket)?.start ?? error.rawPacket ?? new Uint8Array();
+    const first = error.rawPacket ?? new Uint8Array();
     const isNative = first[0] === "{".charCodeAt(0);
     const isTls = first[0] === TLS_HANDSHAKE;
-    if (isNative || isTls) {
+    if (isNative || isTls || isGob(first[1])) {
       const peer = socket.remoteAddress ?? "";
       connections.cameToWrongPort("http", { peer, speaks: isTls ? "TLS" : "the protocol of TCP clients" });
     }
     if (isTls) return void socket.end(TLS_REFUSAL, () => socket.destroy());
     const isLate = error.code === "ERR_HTTP_REQUEST_TIMEOUT";
     if (isLate && !isNative) return void socket.destroy();
+    const earlier = this.#bySocket.get(socket)?.beginning;
     const where = tcpPort === undefined ? "" : `; TCP clients are served on port ${tcpPort}`;
     const message = isLate
       ? "Cannot wait for the request"
       : error.code === "HPE_HEADER_OVERFLOW"
       ? "Cannot read the request: its address and headers are too long"
-      : /^[A-Z]+ \S* HTTP\/1/.test(new TextDecoder().decode(first.subarray(0, 4_096)))
+      : error.code === "HPE_INVALID_URL" ||
+          /^[A-Z]+ \S* HTTP\/1/.test(new TextDecoder().decode(first.subarray(0, 4_096)))
       ? "Cannot read the request: its method is unknown, its address is not percent-encoded, or a header is not valid"
       : `Cannot read the request: this port speaks HTTP${where}`;
-    socket.end(wrongPortAnswer(first, message));
+    socket.end(wrongPortAnswer(first, message, earlier));
   }
 }
 
@@ -458,8 +464,8 @@ class Connection implements HttpConnection, Client {
   answered: Promise<void> = Promise.resolve();
   /** The request that is being answered, and the next one if its head was parsed with the end of that. */
   readonly requests: IncomingMessage[] = [];
-  /** The first bytes of the request that is being parsed or answered. */
-  start: Buffer | undefined;
+  /** The first bytes that were parsed since the last answer: they tell in which form to refuse a request. */
+  beginning = "";
   /** What was received and not parsed yet. */
   #unread: Buffer = NOTHING;
   /** Whether it is being parsed, or waits for that. */
@@ -517,7 +523,7 @@ class Connection implements HttpConnection, Client {
   /** The first request was answered. */
   goOn(): void {
     this.requests.shift();
-    this.start = undefined;
+    this.beginning = "";
     void this.#parseNext();
   }
 
@@ -525,7 +531,7 @@ class Connection implements HttpConnection, Client {
   leave(): Uint8Array {
     this.#leave();
     const unread = this.#unread;
-    this.#unread = this.start = NOTHING;
+    this.#unread = NOTHING;
     return unread;
   }
 
@@ -547,8 +553,8 @@ class Connection implements HttpConnection, Client {
           const next = end < 0 ? first : first.subarray(0, end + HEAD_END.length);
           const isLast = next.length === this.#unread.length;
           this.#unread = isLast ? NOTHING : this.#unread.subarray(next.length);
-          const isStart = !this.start && this.requests.length === 0;
-          this.#parse(isStart ? this.start = encodeAddress(next) : next);
+          this.#parse(next);
+          this.beginning += next.toString("latin1", 0, BEGINNING_BYTES - this.beginning.length);
         }
       }, { signal: this.#closed.signal });
       if (parsed) await parsed;

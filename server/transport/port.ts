@@ -33,13 +33,14 @@ export const TLS_REFUSAL = "\x15\x03\x01\x00\x02\x02\x46";
 
 /**
  * Returns the answer for a peer that connected to the wrong port, in the protocol of its first bytes [P-89].
+ * `earlier`: the beginning of its request, if that came before these.
  */
-export function wrongPortAnswer(first: Uint8Array, message: string): string {
+export function wrongPortAnswer(first: Uint8Array, message: string, earlier = ""): string {
   if (first[0] === "{".charCodeAt(0)) {
     return JSON.stringify({ id: null, ok: false, error: { code: "BAD_REQUEST", message } }) + "\n";
   }
   // Programs of DoubleDutch's old form take any other body for the key of their lock [D-1].
-  const wantsFalse = /^\S+ \/(get|release)Lock\b/.test(new TextDecoder().decode(first.subarray(0, 32)));
+  const wantsFalse = /\/(get|release)Lock\b/.test(earlier + new TextDecoder().decode(first.subarray(0, 256)));
   const [reason, body] = wantsFalse ? [message, "false"] : ["Bad Request", `${message}\n`];
   return `HTTP/1.1 400 ${reason}\r\nConnection: close\r\nContent-Type: text/plain; charset=utf-8\r\n` +
     `Content-Length: ${body.length}\r\n\r\n${body}`;
@@ -187,13 +188,28 @@ export interface TlsOptions {
   readonly peer: string;
 }
 
+/** What the runtime takes to close a connection, about, in milliseconds. */
+export const CLOSE_MS = 0.1;
+
+/** Waits for the peer's turn to end a TLS connection, or for its close: thousands may end at once. */
+async function turnToEnd(stream: Duplex, { scheduler, peer }: TlsOptions): Promise<void> {
+  if (stream.destroyed) return;
+  const closed = new AbortController();
+  // With a reason, since making the default one takes time.
+  stream.once("close", () => closed.abort("closed"));
+  // A line of their own, behind which no request waits for its decryption.
+  const client = { workedMs: 0, peer, conversation: { introduced: false, account: `ends at ${peer}` } };
+  await scheduler.run(client, () => {}, { afterMs: CLOSE_MS, signal: closed.signal });
+}
+
 /**
  * Returns the server's side of a TLS connection on `raw`. Read it by its event `data`, and pause it.
  *
  * The runtime decrypts all that it gets at once, also while the stream is paused, and keeps it without a
  * limit (seen with 2.9.6). So it gets one piece at a time: when more is wanted, and in the peer's turn.
  */
-export function decrypt(raw: Duplex, { secureContext, scheduler, peer }: TlsOptions): TLSSocket {
+export function decrypt(raw: Duplex, options: TlsOptions): TLSSocket {
+  const { secureContext, scheduler, peer } = options;
   const gate = new Duplex({
     allowHalfOpen: true,
     read() {},
@@ -227,6 +243,7 @@ export function decrypt(raw: Duplex, { secureContext, scheduler, peer }: TlsOpti
         await scheduler.run(client, () => gate.push(bytes.subarray(at, at + BUFFER_BYTES)));
       }
     }
+    await turnToEnd(stream, options);
     gate.push(null);
   };
   feed().catch((error) => stream.destroy(error));
@@ -256,7 +273,7 @@ export class TlsSocket implements Socket {
   /** `refuse` takes the first bytes, and returns the answer for a peer that speaks no TLS. */
   constructor(connection: Deno.TcpConn, options: TlsOptions, refuse: Refuse) {
     this.remoteAddr = connection.remoteAddr;
-    const raw = new ConnectionStream(connection, refuse);
+    const raw = new ConnectionStream(connection, options, refuse);
     this.#stream = decrypt(raw, options);
     // A peer that has closed its side still receives the answers to its requests.
     this.#stream.allowHalfOpen = true;
@@ -342,23 +359,32 @@ type Refuse = (first: Uint8Array, stream: Duplex) => Promise<string | undefined>
 /** A TCP connection as a stream of Node's API. */
 class ConnectionStream extends Duplex {
   readonly #connection: Deno.TcpConn;
+  readonly #options: TlsOptions;
   readonly #buffer = Buffer.alloc(BUFFER_BYTES);
   /** Set until the first bytes have arrived. */
   #refuse: Refuse | undefined;
 
-  constructor(connection: Deno.TcpConn, refuse: Refuse) {
+  constructor(connection: Deno.TcpConn, options: TlsOptions, refuse: Refuse) {
     super({ allowHalfOpen: true });
+    this.#options = options;
     this.#connection = connection;
     this.#refuse = refuse;
   }
 
   override _read(): void {
-    this.#readOnce().then((bytes) => this.push(bytes), (error) => this.destroy(error));
+    this.#readOnce().then((bytes) => this.push(bytes), async (error) => {
+      await turnToEnd(this, this.#options);
+      this.destroy(error);
+    });
   }
 
   async #readOnce(): Promise<Buffer | null> {
     const count = await this.#connection.read(this.#buffer);
-    if (count === null) return null;
+    if (count === null) {
+      // Already here: the end of this stream takes time, too.
+      await turnToEnd(this, this.#options);
+      return null;
+    }
     const bytes = Buffer.from(this.#buffer.subarray(0, count));
     const refusal = await this.#refuse?.(bytes, this);
     this.#refuse = undefined;

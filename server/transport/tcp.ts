@@ -21,6 +21,7 @@ import { CLOSE, type Conversation, type Dialects, type Wire } from "../dialect/c
 import { GobAnswers, GobRequests, isGob } from "../dialect/legacy.ts";
 import { Connection, type Connections, PIECE_BYTES } from "./connections.ts";
 import {
+  CLOSE_MS,
   isConnectionError,
   type Port,
   type Socket,
@@ -111,7 +112,7 @@ class TcpConnection extends Connection implements Wire {
       if (!isConnectionError(error)) connections.log.warn("tcp.failed", { error });
     }
     // In its share of the time: thousands of locks may end with it, and many connections at once.
-    await connections.serve(this, () => connections.leave(this));
+    await connections.serve(this, () => connections.leave(this), CLOSE_MS);
     this.#cutIn(LAST_WORDS_MS);
     await this.#sending;
     // TLS has a final message, without which its peer cannot distinguish a regular end from a cut.

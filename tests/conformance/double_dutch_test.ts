@@ -2,7 +2,8 @@
 import { deepEqual, equal, match, notEqual } from "node:assert/strict";
 import { startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
-import { rawHttp } from "../support/raw_http.ts";
+import { readToEnd } from "../support/hostile_input.ts";
+import { rawHttp, UPGRADE } from "../support/raw_http.ts";
 import { connectRaw } from "../support/raw_peer.ts";
 import { RestPeer } from "../support/rest_peer.ts";
 import { testHttpScenarios } from "./http_scenario.ts";
@@ -153,6 +154,7 @@ testDutch(
   async (_, daemon) => {
     const asked = [
       [daemon.httpPort, "a b"],
+      [daemon.httpPort, "büro"],
       [daemon.httpPort, "a".repeat(20_000)],
       [daemon.tcpPort, "a"],
       [daemon.tcpPort, "a".repeat(2_000)],
@@ -164,12 +166,31 @@ testDutch(
   },
 );
 
-testDutch("[D-10] a text beyond ASCII need not be percent-encoded", async (peer, { httpPort }) => {
-  for (const [path, name] of [["/getLock/", "büro"], ["/getlock?lockname=", "voilà"]]) {
-    equal((await rawHttp(httpPort, [`GET ${path}${name} HTTP/1.1`, "Host: localhost"])).status, 200);
-    equal((await peer.ask(`GET /getLock/${encodeURIComponent(name!)}`)).body, "false");
+testDutch("[D-1] so does one with headers that no route takes", async (_, { httpPort }) => {
+  for (const headers of [[], ["Host: localhost", ...UPGRADE]]) {
+    const { text } = await rawHttp(httpPort, ["GET /getLock/a HTTP/1.1", ...headers]);
+    match(text, /^HTTP\/1.1 40.*\r\ncontent-length: 5\r\n/is);
   }
 });
+
+testDutch(
+  "[P-85] no part of a refused body is taken for a request, whatever it looks like",
+  async (peer, daemon) => {
+    // Percent-encoding its first line before the parser would push the rest out of the body.
+    const inner = "GET /getLock/smuggle HTTP/1.1\r\nHost: localhost\r\n\r\n".padEnd(52, "\r\n");
+    const body = `GET /getLock/${"ü".repeat(inner.length / 4)} ${inner}`;
+    using socket = await Deno.connect({ port: daemon.httpPort });
+    const bytes = (text: string) => new TextEncoder().encode(text);
+    const head = "POST /x HTTP/1.1\r\nHost: localhost\r\nOrigin: http://evil.example\r\n";
+    await socket.write(bytes(`${head}Content-Length: ${bytes(body).length}\r\n\r\n`));
+    await socket.read(new Uint8Array(1));
+    // The daemon is done with its refusal by then.
+    await peer.ask("GET /livez");
+    await socket.write(bytes(`${body}GET /livez HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n`));
+    await readToEnd(socket);
+    equal((await peer.ask("GET /v1/names/smuggle")).body.heldCount, 0);
+  },
+);
 
 testDutch("[D-4] a name that others use with slots is not had, which is no error", async (peer) => {
   await peer.acquire({ name: "a", slots: 2 });

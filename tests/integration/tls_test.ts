@@ -10,7 +10,7 @@ import { type Transport } from "../../client/transport/transport.ts";
 import { socketOpener } from "../../client/transport/sockets.ts";
 import { type LogFields, SILENT_LOG } from "../../server/base/log.ts";
 import { GrpcCalls } from "../../server/store/etcd/grpc_calls.ts";
-import { decrypt, isConnectionError, secureContext } from "../../server/transport/port.ts";
+import { decrypt, isConnectionError, secureContext, TlsSocket } from "../../server/transport/port.ts";
 import {
   type Certificates,
   forgeCertificates,
@@ -80,10 +80,14 @@ Deno.test({
       const answer = await answerTo(port, "\x16\x03\x01\x00\x05\x01\x00\x00\x01\x03");
       equal(answer.trimEnd(), "\x15\x03\x01\x00\x02\x02\x46");
     }
+    // The beginning of gob, whose programs cannot show an answer.
+    await using other = await startDaemon(`${directory.path}/other`, [], { log });
+    await answerTo(other.httpPort, "\x4b\x7f\x03\x01");
     const kinds = new Set(logged.map((line) => JSON.stringify(line)));
     deepEqual([...kinds].sort(), [
       '["http.wrong_port","TLS"]',
       '["http.wrong_port","no TLS"]',
+      '["http.wrong_port","the protocol of TCP clients"]',
       '["tcp.wrong_port","TLS"]',
       '["tcp.wrong_port","no TLS"]',
     ]);
@@ -534,6 +538,32 @@ Deno.test({
     await eventually("the bytes are read", () => far.readableLength === 0);
     equal(pieces, before);
     for (const stream of [client, server]) stream.destroy();
+  },
+});
+
+Deno.test({
+  name:
+    "[P-86] the end of a TLS connection waits for its peer's turn, also a reset: thousands may come at once",
+  ignore,
+  async fn() {
+    using files = temporaryDirectory();
+    const { cert, key } = makeCertificates(files.path, "server");
+    const context = secureContext({ cert: Deno.readTextFileSync(cert), key: Deno.readTextFileSync(key) });
+    using listener = Deno.listen({ hostname: "127.0.0.1", port: 0 });
+    for (const end of ["destroy", "resetAndDestroy"] as const) {
+      const [asked, turn] = [Promise.withResolvers<string>(), Promise.withResolvers<void>()];
+      const run = () => (asked.resolve("waits"), turn.promise);
+      const peer = connectTcp(listener.addr.port, "127.0.0.1");
+      const [connection] = await Promise.all([listener.accept(), once(peer, "connect")]);
+      const options = { secureContext: context, scheduler: { run }, peer: "" };
+      const socket = new TlsSocket(connection, options, () => Promise.resolve(undefined));
+      const ended = Promise.allSettled([socket.read(new Uint8Array(1))]).then(() => "ended");
+      await once(peer[end](), "close");
+      equal(await Promise.race([asked.promise, ended]), "waits", end);
+      turn.resolve();
+      await within("its end", ended);
+      socket.close();
+    }
   },
 });
 
