@@ -5,6 +5,7 @@ is done.
 """
 from __future__ import annotations
 
+import asyncio
 import concurrent.futures
 import contextlib
 import decimal
@@ -654,6 +655,20 @@ class ClientTest(unittest.TestCase):
             with self.subTest(option=option, odd=odd), self.assertRaises(ValueError) as caught:
                 call(**{option: odd})
             self.assertEqual(str(caught.exception), f"Cannot use {option}={odd!r}: want a number of seconds")
+
+    def test_recipe_for_asyncio_serves_more_tasks_than_asyncio_has_threads(self) -> None:
+        with open("README.md", encoding="utf-8") as file:
+            [recipe] = [text for text in file.read().split("```") if "async def job" in text]
+        work = mock.AsyncMock()
+        names: Any = {**globals(), "client": self.client, "work": work}
+        exec(recipe[len("python"):], names)
+
+        async def crowd() -> None:
+            await asyncio.gather(*(names["job"]() for _ in range(40)))
+
+        with names["waits"]:
+            asyncio.run(crowd())
+        self.assertEqual(work.await_count, 40)
 
     def test_connect_names_the_argument_that_is_wrong(self) -> None:
         self.assertRaisesRegex(ValueError, "Cannot use servers", distrilock.connect, [])
