@@ -64,7 +64,7 @@ export interface ConnectOptions {
    * `process` a worker holds the connection and renews as long as the process runs, however busy its main
    * thread is. Only the main thread connects again: to survive a restart of the daemon, let `grace` be longer
    * than it is ever busy. Use `maxHold` to limit locks that must not be held for ever. A web page has to be
-   * cross-origin isolated for that.
+   * cross-origin isolated for that. In Firefox it does not help: a busy page holds up its workers' sockets.
    */
   readonly liveness?: "event-loop" | "process" | undefined;
   /**

@@ -112,5 +112,6 @@ function errorOf(event: { readonly message?: unknown }): Error {
     return new Error(`${message}; is its certificate trusted (DENO_CERT)?`);
   }
   // No runtime passes on the text of a refusal, which names the right port.
-  return new Error(/\b(400|101)\b/.test(message) ? `${message}; is that its port for HTTP?` : message);
+  const hint = "is that its port for HTTP, and does it want ws:// or wss://?";
+  return new Error(/\b(400|101|h2 alpn)\b/.test(message) ? `${message}; ${hint}` : message);
 }
