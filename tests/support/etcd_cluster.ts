@@ -66,7 +66,7 @@ export class EtcdCluster implements AsyncDisposable {
     return this.members.map(({ url }) => url).join(",");
   }
 
-  /** Waits until the cluster answers, as a majority has it. */
+  /** Waits until each member answers, as a majority has it. */
   ready(): Promise<void> {
     return untilReady(this.urls);
   }
@@ -230,9 +230,16 @@ export function freePairs(count: number): number[] {
   return ports;
 }
 
-/** Waits until a cluster answers, as a majority has it. */
+/**
+ * Waits until each member answers, as a majority has it. A new member votes before it serves clients. If the
+ * leader is killed in between, it serves them only seconds later.
+ */
 export async function untilReady(urls: string): Promise<void> {
-  const calls = new GrpcCalls({ endpoints: urls.split(","), callMs: 1_000 });
+  for (const url of urls.split(",")) await untilServing(url);
+}
+
+async function untilServing(url: string): Promise<void> {
+  const calls = new GrpcCalls({ endpoints: [url], callMs: 1_000 });
   try {
     for (let attempt = 0;; attempt++) {
       try {
