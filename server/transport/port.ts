@@ -210,6 +210,8 @@ async function turnToEnd(stream: Duplex, { scheduler, peer }: TlsOptions): Promi
  */
 export function decrypt(raw: Duplex, options: TlsOptions): TLSSocket {
   const { secureContext, scheduler, peer } = options;
+  // Else it would close with the peer's end, before the last records have had their turn.
+  raw.allowHalfOpen = true;
   const gate = new Duplex({
     allowHalfOpen: true,
     read() {},

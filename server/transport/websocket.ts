@@ -112,14 +112,19 @@ class WebSocketConnection extends Connection implements Wire {
   begin(early: Uint8Array): void {
     const [socket, connections] = [this.#socket, this.#connections];
     connections.turn(() => connections.enter(this, connections.refusalFor(this.peer)));
-    socket.on("data", (bytes: Uint8Array) => void this.#read(bytes));
+    let reading = Promise.resolve();
+    socket.on("data", (bytes: Uint8Array) => reading = this.#read(bytes));
     socket.on("drain", () => connections.setUnsent(this, 0));
     // A failed connection is always closed as well.
     socket.on("error", () => {});
     // In its share of the time: thousands of locks may end with it, and many connections at once.
-    for (const event of ["end", "close"]) socket.on(event, () => connections.serve(this, () => this.cut()));
+    const cut = () => connections.serve(this, () => this.cut());
+    socket.on("close", cut);
+    // Also a paused socket tells its end, while the last requests still wait for their turn [P-13].
+    socket.allowHalfOpen = true;
+    socket.on("end", () => reading.then(cut));
     socket.resume();
-    if (early.length > 0) void this.#read(early);
+    if (early.length > 0) reading = this.#read(early);
   }
 
   get unsentBytes(): number {

@@ -1,17 +1,27 @@
 // Clients that pipeline as hard as they can cost others some milliseconds, and nobody a lock.
 import { equal, match, ok } from "node:assert/strict";
+import { Buffer } from "node:buffer";
+import { once } from "node:events";
+import { connect as connectTcp } from "node:net";
+import { connect as connectTls } from "node:tls";
 import { connect } from "../../client/mod.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
 import { hasOpenssl, startTlsDaemon } from "../support/certificates.ts";
-import { startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
+import {
+  type DaemonProcess,
+  type Place,
+  startDaemon,
+  startDaemonProcess,
+  temporaryDirectory,
+} from "../support/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";
 import { turnsPass } from "../support/stage_steps.ts";
 import { pause } from "../support/storm_players.ts";
 import { type Greedy, type GreedyKind, startGreedy } from "../support/greedy.ts";
 import { readToEnd } from "../support/hostile_input.ts";
 import { rawHttp, UPGRADE } from "../support/raw_http.ts";
-import { connectRaw, TRANSPORTS } from "../support/raw_peer.ts";
-import { RawWebSocket } from "../support/raw_web_socket.ts";
+import { connectRaw, type Transport, TRANSPORTS } from "../support/raw_peer.ts";
+import { OPCODE, RawWebSocket, webSocketBytes } from "../support/raw_web_socket.ts";
 
 const RENEWALS = 9;
 
@@ -250,3 +260,48 @@ Deno.test({
     equal(lock.held, true);
   },
 });
+
+/** Takes a lock that outlives its connection. Returns a function that releases it, and closes at once. */
+async function holdWithGrace(daemon: Place & { ca?: string }, transport: Transport, name: string) {
+  const { ca, tcpPort, httpPort } = daemon;
+  const address = { host: "127.0.0.1", port: transport === "tcp" ? tcpPort : httpPort };
+  const socket = ca ? connectTls({ ...address, ca }) : connectTcp(address);
+  const frame = (request: object) => {
+    const payload = new TextEncoder().encode(JSON.stringify(request) + "\n");
+    return transport === "tcp" ? payload : webSocketBytes({ opcode: OPCODE.text, payload });
+  };
+  const ask = async (bytes: string | Uint8Array, answer: RegExp) => {
+    socket.write(bytes);
+    match(String(await once(socket, "data")), answer);
+  };
+  const upgrade = ["GET /v1/ws HTTP/1.1", "Host: localhost", ...UPGRADE, "", ""].join("\r\n");
+  if (transport === "websocket") await ask(upgrade, /^HTTP\/1.1 101/);
+  await ask(frame({ id: 1, op: "hello", version: 1, grace: 600_000 }), /"ok":true/);
+  await ask(frame({ id: 2, op: "acquire", name }), /"ok":true/);
+  return () => {
+    // More than one turn's work.
+    const before = Array.from({ length: 100 }, (_, index) => frame({ id: 3 + index, op: "who", name }));
+    return once(socket.end(Buffer.concat([...before, frame({ id: 999, op: "release", lock: 2 })])), "close");
+  };
+}
+
+for (const [transport, hasTls] of TRANSPORTS.flatMap((each) => [[each, false], [each, true]] as const)) {
+  Deno.test({
+    name:
+      `[P-13] a busy daemon carries out what came before a connection's end (${transport}, TLS: ${hasTls})`,
+    ignore: hasTls && !hasOpenssl(),
+    async fn() {
+      using directory = temporaryDirectory();
+      await using daemon: DaemonProcess & { ca?: string } =
+        await (hasTls ? startTlsDaemon() : startDaemonProcess(directory.path));
+      const { url, ca } = daemon;
+      await using client = await connect(url, { ca });
+      const names = Array.from({ length: 40 }, (_, index) => `last/${index}`);
+      const releases = await Promise.all(names.map((name) => holdWithGrace(daemon, transport, name)));
+      using greedy = startGreedy(daemon, "pairs", ca ? { caCerts: [ca] } : {});
+      await eventually("the greedy ones are at work", () => greedy.answers > 50);
+      await Promise.all(releases.map((release) => release()));
+      equal((await Array.fromAsync(client.list({ prefix: "last/" }))).length, 0);
+    },
+  });
+}
