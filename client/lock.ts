@@ -863,7 +863,7 @@ async function endOfWait(
     if (readCount === readBefore) overdue.abort();
     else stop = clock.after(ANSWER_MS / 2, () => look(readCount));
   };
-  if (wait !== undefined && wait >= 0) stop = clock.after(wait + ANSWER_MS / 2, () => look(-1));
+  if (typeof wait === "number" && wait >= 0) stop = clock.after(wait + ANSWER_MS / 2, () => look(-1));
   try {
     if (await keepingAlive(clock, isSettledFirst(answer, signal, overdue.signal))) return undefined;
   } finally {

@@ -81,6 +81,7 @@ Deno.test("Client.acquire refuses a bad request itself, and sends nothing", asyn
   for (const [name, options] of [["../a", {}], ["a", { wait: NaN }], ["a", { reason: "\n" }]] as const) {
     await rejects(client.acquire(name, options), { name: "LockError", code: "BAD_REQUEST" });
   }
+  await rejects(client.acquire("a", { wait: 5n as never }), { name: "LockError", code: "BAD_REQUEST" });
   equal(server.received.length, 0);
 });
 
