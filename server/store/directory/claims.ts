@@ -181,7 +181,7 @@ export class LocalClaims implements Claims {
       // Marks of other daemons must be checked at every grant.
       if (file.record && file.marks.isBesideOthers(this.#head)) file.record = undefined;
       this.#noteHolder(file, now);
-      if (file.created) this.#files.cannotMake = false;
+      if (file.created) this.#files.cannotMake = undefined;
       return token;
     } catch (error) {
       if (error instanceof LedgerBusyError) {
@@ -571,7 +571,7 @@ export class LocalClaims implements Claims {
   }
 
   #fail(file: LockFile, before: Mode, message: string): Fault {
-    this.#files.cannotMake ||= file.created;
+    if (file.created) this.#files.cannotMake = "is there room?";
     if (this.#marks.weaken(file, before) && file.claim !== before) file.move(before);
     return { code: "STORE_UNAVAILABLE", message };
   }
@@ -676,9 +676,8 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
     if (count > 0) {
       return `${count} lock files belong to somebody else, distrilock doctor says how to chown them`;
     }
-    return this.#files.cannotMake
-      ? "the last new name was refused, as its file could not be written: is there room?"
-      : undefined;
+    const { cannotMake } = this.#files;
+    return cannotMake && `the last new name was refused, as its file could not be written: ${cannotMake}`;
   }
 
   verify(name: string, lock: KnownLock, now: number, answer: (verdict: Verdict, now: number) => void): void {

@@ -63,8 +63,8 @@ export class LockFiles {
   readonly #head = new Uint8Array(HEAD_BYTES);
   /** Files to be closed by {@link tidy}, the longest idle ones last. */
   #unneeded: { readonly file: LockFile; readonly idleMs: number }[] = [];
-  /** Whether the last new file could not be created or written: no space, or a read-only file system. */
-  cannotMake = false;
+  /** Why the last new file could not be created or written; undefined: it could. Has no lock's name. */
+  cannotMake: string | undefined;
   /** Paths of files that this user could not open. */
   readonly #forbidden = new Set<string>();
 
@@ -201,7 +201,7 @@ export class LockFiles {
       }
       if (fd === -ERRNO.EEXIST) continue;
       this.#note(file.path, -fd);
-      this.cannotMake ||= file.created;
+      if (file.created) this.cannotMake = errnoText(-fd);
       return unavailable(`Cannot open ${file.path}: ${errnoText(-fd)}`);
     }
     return unavailable(`Cannot open ${file.path}: it is made and removed all the time`);

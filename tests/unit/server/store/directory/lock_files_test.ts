@@ -176,8 +176,11 @@ Deno.test("where no inode is left for a new name, idle files make room at once",
   deepEqual(bench.lockFiles(), ["c.lck", "d.lck"]);
   daemon.calls.fail({ kind: "open", from: 2, errno: ERRNO.ENOSPC });
   match(refusalText(daemon, (daemon.refusal(5, "EX", { name: "e" }), 5)), /^STORE_UNAVAILABLE: .*ENOSPC/);
-  match(daemon.store.trouble ?? "", /is there room/);
-  daemon.grant(6, "EX", { name: "e" });
+  match(daemon.store.trouble ?? "", /could not be written: .*ENOSPC/);
+  daemon.calls.fail({ kind: "open", from: 2, errno: ERRNO.EROFS });
+  daemon.refusal(6, "EX", { name: "e" });
+  match(daemon.store.trouble ?? "", /could not be written: .*EROFS/);
+  daemon.grant(7, "EX", { name: "e" });
   equal(daemon.store.trouble, undefined);
 });
 
