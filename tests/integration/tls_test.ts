@@ -41,6 +41,7 @@ Deno.test({
       /want the certificate of its authority \(--ca-file, ca\)$/,
     );
     await rejects(connect(`distrilock://${place}`), /: this port speaks TLS, want distrilocks:\/\/$/);
+    await rejects(connect(`ws://localhost:${daemon.httpPort}`), /does it want ws:\/\/ or wss:/);
     await using plain = await startDaemon(`${directory.path}/plain`);
     await rejects(connect(`ws://localhost:${plain.tcpPort}`), /is that its port for HTTP/);
     for (const port of [plain.tcpPort, plain.httpPort]) {

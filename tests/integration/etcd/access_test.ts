@@ -12,7 +12,7 @@ import { GrpcCalls } from "../../../server/store/etcd/grpc_calls.ts";
 import { Follower, Mirror } from "../../../server/store/etcd/mirror.ts";
 import { Layout } from "../../../server/store/etcd/entries.ts";
 import { startCommand } from "../../support/command.ts";
-import { startDaemonProcess, temporaryDirectory } from "../../support/daemon.ts";
+import { startDaemon, startDaemonProcess, temporaryDirectory } from "../../support/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../../support/etcd_cluster.ts";
 import { eventually, within } from "../../support/eventually.ts";
 
@@ -358,5 +358,38 @@ Deno.test({
     const { text, exitCode } = await runDoctor(["--etcd", `${one.urls},${other.urls}`], () => undefined);
     equal(exitCode, 1);
     match(text, /fail\s+members\s+endpoints are of different clusters/);
+  },
+});
+
+/** Returns TCP_NODELAY of each connection from this process to a port (tcp(7)). */
+function noDelayTowards(port: number): number[] {
+  const [IPPROTO_TCP, TCP_NODELAY] = [6, 1];
+  const libc = Deno.dlopen("libc.so.6", {
+    getpeername: { parameters: ["i32", "buffer", "buffer"], result: "i32" },
+    getsockopt: { parameters: ["i32", "i32", "i32", "buffer", "buffer"], result: "i32" },
+  });
+  const found = [...Deno.readDirSync("/proc/self/fd")].flatMap(({ name }) => {
+    const [address, value] = [new Uint8Array(128), new Int32Array(1)];
+    libc.symbols.getpeername(Number(name), address, Uint32Array.of(address.length));
+    if (new DataView(address.buffer).getUint16(2) !== port) return [];
+    libc.symbols.getsockopt(Number(name), IPPROTO_TCP, TCP_NODELAY, value, Uint32Array.of(4));
+    return [...value];
+  });
+  libc.close();
+  return found;
+}
+
+Deno.test({
+  name: "a daemon sends its calls to etcd over TLS without Nagle's delay",
+  ignore: NO_ETCD !== undefined || NO_OPENSSL,
+  async fn() {
+    using directory = temporaryDirectory();
+    makeCertificates(directory.path);
+    const { cluster, flags } = await startSecured(directory.path);
+    await using _cluster = cluster;
+    await using daemon = await startDaemon(directory.path, flags);
+    await using client = await connect(daemon.url);
+    await client.acquire("x");
+    deepEqual(new Set(noDelayTowards(Number(new URL(cluster.urls).port))), new Set([1]));
   },
 });
