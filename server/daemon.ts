@@ -279,8 +279,11 @@ export class Daemon {
     this.#connections.turn(() => sessions.hangUp("connected"));
     let patience: ReturnType<typeof setTimeout> | undefined;
     const late = new Promise<void>((resolve) => patience = setTimeout(resolve, FAREWELL_MS));
-    await Promise.race([Promise.all([empty, this.#ports.settled(), store.settled?.()]), late]);
+    let isSettled = !store.settled;
+    const settled = store.settled?.().then(() => isSettled = true);
+    await Promise.race([Promise.all([empty, this.#ports.settled(), settled]), late]);
     clearTimeout(patience);
+    if (!isSettled) this.#log.warn("daemon.stop_incomplete", { waitedMs: FAREWELL_MS });
     // Not before: the next daemon at this address would tell clients that their sessions are gone.
     this.#ports.close();
     this.#connections.turn(() => this.#connections.cutAll());

@@ -80,16 +80,25 @@ export async function startDaemon(
 
 /** Starts a daemon on a cluster in memory; `onEffect` hears what its store says. */
 export function startOnEtcd(
-  { flags = [], etcd = new FakeEtcd(), run = "run", Store = EtcdStore, onEffect = () => {} }: {
+  {
+    flags = [],
+    etcd = new FakeEtcd(),
+    run = "run",
+    Store = EtcdStore,
+    onEffect = () => {},
+    log = SILENT_LOG,
+  }: {
     readonly flags?: readonly string[];
     readonly etcd?: FakeEtcd;
     /** Tells it from other daemons of the cluster. */
     readonly run?: string;
     readonly Store?: typeof EtcdStore;
     readonly onEffect?: (effect: StoreEffect) => void;
+    readonly log?: DaemonOptions["log"];
   },
 ): Promise<StartedDaemon> {
   return startDaemon("", ["--etcd", "http://127.0.0.1:1", ...flags], {
+    log,
     openEtcdStore: (_config, { effects, ...parts }) => {
       const times = { leaseMs: 10_000, callMs: 2_000, restMs: 1 };
       const host = { clock: "host", zeroMs: 0 };

@@ -6,6 +6,7 @@
  */
 import { deepEqual, equal, ok, rejects } from "node:assert/strict";
 import { connect, type Lock, LockError } from "../../../client/mod.ts";
+import { SILENT_LOG } from "../../../server/base/log.ts";
 import { ClusterStorm } from "../../support/cluster_storm.ts";
 import { runCommand } from "../../support/command.ts";
 import { startDaemonProcess, startOnEtcd, temporaryDirectory } from "../../support/daemon.ts";
@@ -230,6 +231,20 @@ Deno.test("[P-12] a bye that waits for etcd is answered, also when the time for 
   await pause(2_000);
   etcd.isDown = false;
   deepEqual(await answer, { id: 3, ok: true });
+});
+
+Deno.test("a daemon that stops warns if it leaves locks behind in etcd", async () => {
+  for (const isDown of [false, true]) {
+    const etcd = new FakeEtcd();
+    const warnings: string[] = [];
+    const log = { ...SILENT_LOG, warn: (event: string) => void warnings.push(event) };
+    await using started = await startOnEtcd({ etcd, log });
+    await using peer = await connectRaw(started, "tcp");
+    await peer.ask({ id: 2, op: "acquire", name: "a" });
+    etcd.isDown = isDown;
+    await started.daemon.stop();
+    equal(warnings.includes("daemon.stop_incomplete"), isDown);
+  }
 });
 
 async function eventuallyAcquire(acquire: () => Promise<Lock>): Promise<void> {
