@@ -113,5 +113,7 @@ function errorOf(event: { readonly message?: unknown }): Error {
   }
   // No runtime passes on the text of a refusal, which names the right port.
   const hint = "is that its port for HTTP, and does it want ws:// or wss://?";
-  return new Error(/\b(400|101|h2 alpn)\b/.test(message) ? `${message}; ${hint}` : message);
+  return new Error(
+    /\b(400|101|h2 alpn|protocol ?version)\b/i.test(message) ? `${message}; ${hint}` : message,
+  );
 }

@@ -430,6 +430,13 @@ export class GobAnswers {
   }
 }
 
+/** Encodes the only answer of a stream whose request is not read. */
+export function gobRefusal(message: string): Uint8Array {
+  return new GobAnswers().encode(
+    JSON.stringify({ ...NO_REQUEST, ...outcome(RESULT.badRequest, message, false) }),
+  );
+}
+
 /** Reads numbers and texts one after the other. A missing number is NaN, and a text may be incomplete. */
 class GobReader {
   at = 0;

@@ -8,6 +8,7 @@ import { Buffer } from "node:buffer";
 import { nextTick } from "node:process";
 import { Duplex } from "node:stream";
 import { createSecureContext, type SecureContext, TLSSocket } from "node:tls";
+import { gobRefusal, isGob } from "../dialect/legacy.ts";
 import type { Connections, Scheduler } from "./connections.ts";
 
 /** The credentials for TLS: PEM texts (RFC 7468). */
@@ -35,10 +36,11 @@ export const TLS_REFUSAL = "\x15\x03\x01\x00\x02\x02\x46";
  * Returns the answer for a peer that connected to the wrong port, in the protocol of its first bytes [P-89].
  * `earlier`: the beginning of its request, if that came before these.
  */
-export function wrongPortAnswer(first: Uint8Array, message: string, earlier = ""): string {
+export function wrongPortAnswer(first: Uint8Array, message: string, earlier = ""): string | Uint8Array {
   if (first[0] === "{".charCodeAt(0)) {
     return JSON.stringify({ id: null, ok: false, error: { code: "BAD_REQUEST", message } }) + "\n";
   }
+  if (isGob(first[1]) && earlier === "") return gobRefusal(message);
   // Programs of DoubleDutch's old form take any other body for the key of their lock [D-1].
   const wantsFalse = /\/(get|release)Lock\b/.test(earlier + new TextDecoder().decode(first.subarray(0, 256)));
   const [reason, body] = wantsFalse ? [message, "false"] : ["Bad Request", `${message}\n`];
@@ -356,7 +358,7 @@ export class TlsSocket implements Socket {
   }
 }
 
-type Refuse = (first: Uint8Array, stream: Duplex) => Promise<string | undefined>;
+type Refuse = (first: Uint8Array, stream: Duplex) => Promise<string | Uint8Array | undefined>;
 
 /** A TCP connection as a stream of Node's API. */
 class ConnectionStream extends Duplex {

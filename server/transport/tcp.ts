@@ -256,7 +256,7 @@ class TcpConnection extends Connection implements Wire {
     this.#connections.cameToWrongPort("tcp", { peer: this.peer, speaks });
     this.#connections.turn(() => {
       // `send` adds a line end, which the answer has already.
-      this.send(speaks === "TLS" ? TLS_REFUSAL : wrongPortAnswer(first, message).trimEnd());
+      this.send(speaks === "TLS" ? TLS_REFUSAL : String(wrongPortAnswer(first, message)).trimEnd());
       this.close();
     });
   }

@@ -132,6 +132,18 @@ Deno.test("[L-13] a TCP connection is taken for gob whichever release of Go has 
   deepEqual(await within("an answer", readCount(socket, wanted.length)), wanted);
 });
 
+Deno.test("[P-89] gob at the port for HTTP is told the right port in gob", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path);
+  using socket = await Deno.connect({ port: daemon.httpPort });
+  await socket.write(bytesOf(SESSION));
+  const Reason =
+    `Cannot read the request: this port speaks HTTP; TCP clients are served on port ${daemon.tcpPort}`;
+  const request = { VersionMajor: 0, VersionMinor: 1, Command: 0, LockName: "" };
+  const wanted = encoded({ ...request, Result: 3, Reason, IsLocked: false });
+  deepEqual(await within("an answer", readCount(socket, wanted.length + 1)), wanted);
+});
+
 Deno.test("[L-13] a WebSocket that is asked in gob answers in gob, and in JSON what is asked in JSON", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);

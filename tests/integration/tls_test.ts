@@ -41,9 +41,10 @@ Deno.test({
       /want the certificate of its authority \(--ca-file, ca\)$/,
     );
     await rejects(connect(`distrilock://${place}`), /: this port speaks TLS, want distrilocks:\/\/$/);
-    await rejects(connect(`ws://localhost:${daemon.httpPort}`), /does it want ws:\/\/ or wss:/);
     await using plain = await startDaemon(`${directory.path}/plain`);
-    await rejects(connect(`ws://localhost:${plain.tcpPort}`), /is that its port for HTTP/);
+    const wrong = [["ws", plain.tcpPort], ["ws", daemon.httpPort], ["wss", plain.httpPort]];
+    const hint = /is that its port for HTTP, and does it want ws:\/\/ or wss:/;
+    await Promise.all(wrong.map(([scheme, port]) => rejects(connect(`${scheme}://localhost:${port}`), hint)));
     for (const port of [plain.tcpPort, plain.httpPort]) {
       await rejects(
         connect(`distrilocks://localhost:${port}`),
