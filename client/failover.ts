@@ -187,6 +187,8 @@ export class Failover implements SessionEvents {
 
   /** The session for new requests; undefined when there is none now. */
   get current(): Session | undefined {
+    // Ends a session whose time ran out during a stall: the server would grant it what nobody gets.
+    this.#current?.session.remainingMs();
     return this.#current?.session;
   }
 

@@ -274,6 +274,8 @@ export interface LockSession {
   needsProof(): boolean;
   /** Asks the server to confirm the locks. */
   prove(): Promise<void>;
+  /** Cancels a failed acquire if the session has ended only here: it would keep out its own next attempt. */
+  abandon(request: number): void;
   /** Reports that the release of a disposed lock failed. */
   releaseFailed(lock: Lock, error: LockError): void;
 }
@@ -737,6 +739,7 @@ export class Locks {
     // After a wait, the delay of the grant's answer is unknown. A renewal starts at a known time, and returns
     // what is left.
     const confirmed = answer.then((lock) => isLate ? keepingAlive(clock, this.#confirmed(lock)) : lock);
+    confirmed.catch(() => this.session.abandon(id));
     const asked = { id, answer: confirmed };
     const end = await endOfWait(this.session, asked, { wait: fields.wait, signal });
     if (end === undefined) return (await keepingAlive(clock, confirmed)).handOver();

@@ -201,6 +201,10 @@ export class Session implements ConnectionListener, LockSession {
     }).answer;
   }
 
+  abandon(request: number): void {
+    if (this.#end) this.#connection?.send(JSON.stringify({ id: this.#helloId, op: "cancel", request }));
+  }
+
   releaseFailed(lock: Lock, error: LockError): void {
     this.#options.events.onReleaseFailed(lock, error);
   }

@@ -291,3 +291,17 @@ Deno.test("[I-12] a step of the wall clock that only the worker has seen lengthe
   await new Promise((resolve) => setTimeout(resolve, 1_300));
   ok(lock.held && lock.remaining() < 4_000, `${lock.remaining()}`);
 });
+
+for (const when of ["before", "after"] as const) {
+  Deno.test(`a try just ${when} a stall that ends the session is not kept out by that session`, async () => {
+    using directory = temporaryDirectory();
+    await using daemon = await startDaemonProcess(directory.path);
+    await using client = await connect(daemon.url, { grace: 3_000 });
+    const held = await client.acquire("held");
+    const early = when === "before" ? client.tryAcquire("a") : undefined;
+    Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 3_000);
+    // A grant with a least hold could not be taken back.
+    const lock = await (early ?? client.tryAcquire("a", { atLeast: 30_000 }));
+    deepEqual([held.held, lock?.held], [false, true]);
+  });
+}
