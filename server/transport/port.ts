@@ -248,7 +248,9 @@ export function decrypt(raw: Duplex, options: TlsOptions): TLSSocket {
       }
     }
     await turnToEnd(stream, options);
-    gate.push(null);
+    // During the handshake the runtime would ignore the end.
+    if (isSecure) gate.push(null);
+    else stream.destroy();
   };
   feed().catch((error) => stream.destroy(error));
   return stream;

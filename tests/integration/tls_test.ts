@@ -461,6 +461,18 @@ Deno.test({
 });
 
 Deno.test({
+  name: "a connection whose peer leaves during the handshake is closed, on both ports",
+  ignore,
+  async fn() {
+    await using daemon = await startTlsDaemon(["--hello-timeout", "1h", "--request-timeout", "1h"]);
+    for (const port of [daemon.tcpPort, daemon.httpPort]) {
+      const peer = connectTcp(port, "127.0.0.1").end(Uint8Array.of(0x16, 3, 1, 2, 0, 1));
+      await within("its end", once(peer.resume(), "close"));
+    }
+  },
+});
+
+Deno.test({
   name: "[P-60] a record that cannot be decrypted ends its connection, on both ports",
   ignore,
   async fn() {
