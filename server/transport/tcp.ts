@@ -141,7 +141,8 @@ class TcpConnection extends Connection implements Wire {
   }
 
   async answer(work: () => void): Promise<void> {
-    if (this.#written.length >= this.#enough) await this.#sending;
+    // In any case: the store may be the caller, and must not be called back.
+    await (this.#written.length >= this.#enough ? this.#sending : undefined);
     await this.#connections.serve(this, work);
   }
 

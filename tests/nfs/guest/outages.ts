@@ -4,11 +4,12 @@
  *
  * @module
  */
-import { deepEqual, equal, ok } from "node:assert/strict";
+import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { beliefOf } from "../../../server/store/directory/nfs/belief.ts";
+import { LinePeer } from "../../conformance/scenario.ts";
 import { rowsOf } from "./cut_row.ts";
 import { codeOf, twoHosts } from "./holds.ts";
-import { cutOff, LEASE_MS, pause, run, soon } from "./stage.ts";
+import { cutOff, exportedDirectory, LEASE_MS, pause, run, soon, startOn } from "./stage.ts";
 
 Deno.test("[I-1] [I-6] [I-14] a cut that is shorter than the daemon vouches for costs no lock and no wait, whatever both hosts had and do", async () => {
   await using hosts = await twoHosts();
@@ -29,6 +30,18 @@ Deno.test("[I-1] [I-6] [I-14] a cut that is shorter than the daemon vouches for 
   await a.close();
   await b.close();
   deepEqual(beliefs.faults(), []);
+});
+
+Deno.test("[T-15] an ON behind a TRY that the server does not answer waits, and not for itself", async () => {
+  await using daemon = await startOn("a", exportedDirectory());
+  using peer = new LinePeer(await Deno.connect({ port: daemon.tcpPort }));
+  await peer.say(peer.encode("ON first 60000 n0"), "whole");
+  match(await peer.hear() ?? "", /^GIVE n0 /);
+  await using cut = await cutOff("a");
+  await peer.say(peer.encode("TRY a 60000 n1\nON a 60000 n2"), "whole");
+  equal(await peer.hear(), "NO n1");
+  await cut.heal();
+  match(await peer.hear() ?? "", /^GIVE n2 /);
 });
 
 Deno.test("[I-1] [I-6] a short restart of the server costs no lock, and lets nobody else have one", async () => {
