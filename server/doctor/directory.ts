@@ -20,11 +20,12 @@ import { CLOCK_START_MS, ledgerClockMs } from "../store/directory/ledger.ts";
 import { PRIVATE_DIRECTORY } from "../store/directory/lock_files.ts";
 import { type Mount, mountOf, nfsFacts } from "../store/directory/nfs/mount.ts";
 import { type Finding, findings, sentence } from "./finding.ts";
-import { judgeNfs, type NfsTrialCalls, tryNfs } from "./nfs.ts";
+import type { DirectCalls } from "../store/directory/nfs/direct_files.ts";
+import { judgeNfs, tryNfs } from "./nfs.ts";
 
 /** The calls of an examination. */
 export type ExaminationCalls =
-  & NfsTrialCalls
+  & DirectCalls
   & KernelTextCalls
   & LimitCalls
   & Pick<Libc, "fileSystem" | "list">;

@@ -6,7 +6,6 @@
  *
  * @module
  */
-import type { Libc } from "../../ffi/libc.ts";
 import { beliefOf, LEASE_MS_LEAST } from "../store/directory/nfs/belief.ts";
 import { type DirectCalls, DirectFiles } from "../store/directory/nfs/direct_files.ts";
 import { type NfsFacts, optionOf } from "../store/directory/nfs/mount.ts";
@@ -123,16 +122,13 @@ export function judgeServerClock(offMs: number): Finding {
   if (Math.abs(offMs) <= CLOCK_OFF_MS) return ok(text);
   return warn(
     text,
-    "keep the clocks of all hosts set (chrony, systemd-timesyncd): people are told since when locks are held",
+    "keep the clocks of all hosts set (chrony, systemd-timesyncd): `once` and shown times go by them",
   );
 }
 
-/** The calls of a trial. */
-export type NfsTrialCalls = DirectCalls & Pick<Libc, "changedMs">;
-
 /** Options of a trial. */
 export interface NfsTrialOptions {
-  readonly calls: NfsTrialCalls;
+  readonly calls: DirectCalls;
   /** The path of the roster. */
   readonly rosterPath: string;
   /** The path of a file that only this trial uses; it is removed. */

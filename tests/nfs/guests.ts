@@ -25,6 +25,7 @@ const NEEDS: Readonly<Record<string, string>> = {
   ip: "iproute2",
   "mkfs.ext4": "e2fsprogs",
   perl: "perl",
+  faketime: "faketime",
   nsenter: "util-linux",
 };
 

@@ -4,6 +4,7 @@
  *
  * @module
  */
+import { ERRNO } from "../../ffi/errno.ts";
 import type { FileCalls } from "../../ffi/file_calls.ts";
 import type { Libc } from "../../ffi/libc.ts";
 import { ClaimHost } from "../../server/store/directory/nfs/claim_host.ts";
@@ -58,6 +59,7 @@ export function directCalls(
     openDirect: (path, mode) => calls.open(path, mode),
     openForReading: (path) => (lookAt?.(path), NO_DESCRIPTOR),
     close: (fd) => fd === NO_DESCRIPTOR ? 0 : calls.close(fd),
+    changedMs: () => -ERRNO.EOPNOTSUPP,
     bootMs,
   };
 }

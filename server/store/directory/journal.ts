@@ -67,6 +67,10 @@ const OVERDUE_MAX = MARK_SLOTS / 2;
 const OVERDUE_BYTES_MAX = 32 * 2 ** 20;
 /** Up to which difference a wall clock was not set, but read at another moment, in milliseconds. */
 const CLOCK_READ_MS = 10;
+/** The same for the clock of a file server, whose times of files go in steps. */
+const SERVER_CLOCK_READ_MS = 50;
+/** Blanks after the first line on NFS, which leave room for {@link Run.serverEpochMs}. */
+const HEAD_ROOM = " ".repeat(32);
 /** Most characters of the end, the `ttl`, the token and the flag of a lock together. See {@link lineOf}. */
 const CHANGING_LENGTH_MAX = 13 + 11 + 16 + 5;
 /** How a journal ends that is not whole yet. */
@@ -147,10 +151,12 @@ export interface Run {
   readonly slot: number;
   /** A lock that the journal lacks may have been told: it is written after the answers, or had no room. */
   readonly isLate?: boolean;
-  /** The boot of the machine. Absent where hosts share a directory: they have no clock but the wall clock. */
+  /** The boot of the machine. Absent where hosts share a directory: they go by the file server's clock. */
   readonly boot?: string | undefined;
   /** The wall clock at that boot by which the journal has its times, in milliseconds since 1970. */
   readonly epochMs?: number;
+  /** The clock of the file server at that boot; absent until it was read. */
+  readonly serverEpochMs?: number;
   /** When it was first seen that this daemon has ended: milliseconds since the boot. */
   readonly deadMs?: number;
   /** One more than that of each daemon that had ended when this one began. */
@@ -203,7 +209,7 @@ interface DeadJournal {
   /** How much was read. */
   bytes: number;
   run: Run | undefined;
-  /** How far the wall clock was set since it was written, in milliseconds: the times here include that. */
+  /** How far the wall clock is ahead of its writer's, in milliseconds: the times here include that. */
   setMs: number;
   /** See {@link Run.deadMs}. */
   deadMs: number;
@@ -254,7 +260,7 @@ export class Journals implements SessionJournals {
   readonly #calls: FileCalls;
   readonly #directory: string;
   readonly #clock: Pick<Clock, "now" | "wallMs">;
-  readonly #run: Run;
+  #run: Run;
   #generation = 0;
   /** The first line of the journal. */
   #head: Run | undefined;
@@ -320,6 +326,25 @@ export class Journals implements SessionJournals {
 
   get isLong(): boolean {
     return this.#bytes > this.#bytesMax && !this.#next;
+  }
+
+  /**
+   * Notes that the file server's clock showed `serverMs` at some moment since `sinceMs` (monotonic). Call it
+   * regularly: that clock may drift, or be set.
+   */
+  noteServerClock(serverMs: number, sinceMs: number): void {
+    const knownMs = this.#run.serverEpochMs ?? this.#epochMs;
+    // The nearest that is possible: so a slow answer changes nothing.
+    const nearestMs = Math.min(Math.max(knownMs, serverMs - this.#clock.now()), serverMs - sinceMs);
+    const serverEpochMs = Math.abs(nearestMs - knownMs) < SERVER_CLOCK_READ_MS
+      ? knownMs
+      : Math.round(nearestMs);
+    this.#run = { ...this.#run, serverEpochMs };
+    if (this.#fd < 0 || !this.#head || this.#head.serverEpochMs === serverEpochMs) return;
+    const head = { ...this.#head, serverEpochMs };
+    const line = new TextEncoder().encode(`${JSON.stringify(head)}\n`);
+    // Else the next call tries again.
+    if (this.#calls.write(this.#fd, line, 0) === line.length) this.#head = head;
   }
 
   append(entries: readonly Entry[]): void {
@@ -451,7 +476,13 @@ export class Journals implements SessionJournals {
     try {
       const locked = this.#calls.tryLock(fd, LOCK_WRITE, OWNER_BYTE, 1);
       if (locked < 0) throw new Error(`Cannot lock ${scratch}: ${errnoName(-locked)}`);
-      next.bytes = write(this.#calls, fd, 0, entries, `${JSON.stringify(head)}\n`);
+      next.bytes = write(
+        this.#calls,
+        fd,
+        0,
+        entries,
+        `${JSON.stringify(head)}${head.isLate ? HEAD_ROOM : ""}\n`,
+      );
     } catch (error) {
       this.#dropNext();
       throw error;
@@ -862,12 +893,13 @@ export class Journals implements SessionJournals {
 
   /**
    * Moves the times of a journal as far as the wall clock was set since it was written: they are counted by
-   * the time since the boot. After another boot, and from other hosts, they count as they are.
+   * the time since the boot, and on NFS by the file server's clock. Else they count as they are.
    */
   #followClock(journal: DeadJournal): void {
     const { run, setMs, sessions } = journal;
-    if (run?.epochMs === undefined || run.boot === undefined || run.boot !== this.#run.boot) return;
-    const ms = epochMsOf(this.#clock) - run.epochMs - setMs;
+    const apartMs = run && msBetweenBoots(run, this.#run);
+    if (run?.epochMs === undefined || apartMs === undefined) return;
+    const ms = epochMsOf(this.#clock) - apartMs - run.epochMs - setMs;
     if (Math.abs(ms) < CLOCK_READ_MS) return;
     journal.setMs += ms;
     journal.index = undefined;
@@ -910,6 +942,13 @@ export class Journals implements SessionJournals {
       } else journal.sessions.delete(id);
     }
   }
+}
+
+/** Returns how long after the host of one run that of another has booted; undefined: not known. */
+function msBetweenBoots(one: Run, other: Run): number | undefined {
+  if (one.boot !== undefined && one.boot === other.boot) return 0;
+  if (one.serverEpochMs === undefined || other.serverEpochMs === undefined) return undefined;
+  return other.serverEpochMs - one.serverEpochMs;
 }
 
 /** Returns a session or request with its times moved by `ms`. */

@@ -67,3 +67,23 @@ Deno.test("[I-1] [I-6] [I-18] locks and waits go on when their daemon is restart
   await (await next).release();
   await soon("the name is free", () => rival.tryAcquire("job"));
 });
+
+Deno.test("[I-6] [I-18] a lock keeps its time when it goes on at a host whose clock is an hour ahead", async () => {
+  const directory = exportedDirectory();
+  await using behind = await startOn("a", directory, [], {
+    LD_PRELOAD: "/usr/$LIB/faketime/libfaketimeMT.so.1",
+    FAKETIME: "-1h",
+    FAKETIME_DONT_FAKE_MONOTONIC: "1",
+    NO_FAKE_STAT: "1",
+  });
+  await using other = await startOn("b", directory);
+  await using client = await connect([behind.url, other.url], { grace: 30_000 });
+  const lock = await client.acquire("job", { maxHold: 1_800_000 });
+  const minutesLeft = async () =>
+    Math.round(((await client.who("job")).held[0]!.expires! - Date.now()) / 60_000);
+  equal(await minutesLeft(), -30, "libfaketime sets the clock back");
+  behind.kill("SIGTERM");
+  await behind[Symbol.asyncDispose]();
+  ok(await lock.verify());
+  equal(await minutesLeft(), 30);
+});

@@ -34,9 +34,10 @@ export function startOn(
   host: Host,
   directory: string,
   flags: readonly string[] = [],
+  environment: Readonly<Record<string, string>> = {},
 ): Promise<DaemonProcess> {
   const through = ["nsenter", `--uts=/run/uts-${host}`];
-  return startDaemonProcess(mountOf(host) + directory, flags, {}, [], through);
+  return startDaemonProcess(mountOf(host) + directory, flags, environment, [], through);
 }
 
 /** Runs a command of the guest. */

@@ -107,7 +107,7 @@ export class ClaimHost {
         return fault ? { type: "refused", refusal: fault } : { type: "outside", mode, holder };
       }
       case "sign":
-        return this.#sign(operation.text);
+        return this.#sign(operation.text, now);
       case "save":
         return this.#save(operation);
       case "find":
@@ -254,10 +254,12 @@ export class ClaimHost {
     return { type: "left", left };
   }
 
-  #sign(text: string): Answer {
+  #sign(text: string, now: number): Answer {
     try {
       const [peers, dropped] = [this.#roster.sign(text), this.#dropped];
       this.#dropped = 0;
+      const serverMs = this.#calls.changedMs(this.#roster.fd);
+      if (serverMs >= 0) this.#journals.noteServerClock(serverMs, now);
       return { type: "signed", peers, dropped };
     } catch (error) {
       if (!(error instanceof RosterError)) throw error;
@@ -405,6 +407,7 @@ const COUNTED_AS = {
   sync: "sync",
   status: "status",
   links: "status",
+  changedMs: "status",
   unlink: "unlink",
 } as const satisfies Record<Exclude<keyof DirectCalls, "bootMs">, CallNote["operation"]>;
 

@@ -23,7 +23,7 @@ import type { Libc } from "../../../../ffi/libc.ts";
 import type { Proof } from "./calls.ts";
 
 /** The calls on which direct files are based. */
-export type DirectCalls = FileCalls & Pick<Libc, "openDirect" | "openForReading" | "bootMs">;
+export type DirectCalls = FileCalls & Pick<Libc, "openDirect" | "openForReading" | "changedMs" | "bootMs">;
 
 /** The errors by which a server says that it no longer knows a lock or a file. */
 const LOSSES: readonly number[] = [ERRNO.EIO, ERRNO.ESTALE, ERRNO.EBADF];
@@ -101,6 +101,11 @@ export class DirectFiles implements FileCalls {
 
   status(fd: number, into: FileStatus): number {
     return this.#calls.status(fd, into);
+  }
+
+  /** See {@link Libc.changedMs}. */
+  changedMs(fd: number): number {
+    return this.#calls.changedMs(fd);
   }
 
   /** No file that matters is unlinked here, so the server is not asked. */

@@ -125,6 +125,11 @@ export class Roster {
     this.#path = path;
   }
 
+  /** Its descriptor; negative while it is closed. */
+  get fd(): number {
+    return this.#fd;
+  }
+
   /**
    * Writes the text of this daemon, taking a place if it has none, and returns the texts of all others.
    * Throws a RosterError.

@@ -120,3 +120,48 @@ Deno.test("[I-2] a host whose disk is full gives no token, keeps what it holds, 
     ok(before < between && between < one.grant("EX"));
   });
 });
+
+for (const aheadMs of [0, 120_000, -120_000]) {
+  Deno.test(`[I-6] a lock keeps its time at a host whose clock is ${aheadMs} ms ahead, whatever the server's says`, () => {
+    using directory = temporaryDirectory();
+    using libc = Libc.open();
+    Deno.mkdirSync(`${directory.path}/${PRIVATE_DIRECTORY}`);
+    let [now, serverEpochMs, delayMs] = [0, 5_000_000, 0];
+    const start = (run: number, epochMs: number) => {
+      const changedMs = () => serverEpochMs + (now += delayMs) - delayMs;
+      const calls = { ...directCalls(libc, { bootMs: () => run * 3_600_000 + now }), changedMs };
+      const limits = { lockFilesMax: 9, idleFilesMax: 9 };
+      const host = new ClaimHost({
+        calls,
+        directory: directory.path,
+        lane: 0,
+        run,
+        wallMs: () => epochMs + now,
+        limits,
+      });
+      host.perform({ op: "save", isWhole: true, entries: [] });
+      return host;
+    };
+    const hosts = [start(1, BENCH_START_MS), start(2, BENCH_START_MS + aheadMs)] as const;
+    const sign = () => hosts.forEach((host) => host.perform({ op: "sign", text: "{}" }));
+    const [sinceMs, endsMs] = [BENCH_START_MS, BENCH_START_MS + 60_000];
+    const wanted = { names: [name], mode: "EX", waitMs: 0 } as const;
+    const lock = { wanted, places: [], arrival: 1, sinceMs, endsMs, ttlMs: 60_000 };
+    hosts[0].perform({
+      op: "save",
+      isWhole: false,
+      entries: [["s", null, { graceMs: 9_000, sinceMs }], ["s", 1, lock]],
+    });
+    sign();
+    // The server's clock is set, and later its answers are slow.
+    serverEpochMs = 2 * BENCH_START_MS;
+    sign();
+    delayMs = 3_000;
+    sign();
+    hosts[0].perform({ op: "leave", isEmpty: false });
+    const found = hosts[1].perform({ op: "find", session: "s", isTaken: true });
+    hosts[1].perform({ op: "leave", isEmpty: true });
+    for (const host of hosts) host.perform({ op: "close" });
+    equal(found.type === "found" && found.session?.requests.get(1)?.endsMs, endsMs + aheadMs);
+  });
+}

@@ -15,6 +15,7 @@ class SlowCalls implements DirectCalls {
   readonly asked: string[] = [];
 
   open = (path: string, mode: string) => this.#asked(`open ${path} ${mode}`);
+  changedMs = () => 0;
   openDirect = (path: string, mode: string) => this.#asked(`openDirect ${path} ${mode}`);
   openForReading = (path: string) => this.#asked(`openForReading ${path}`);
   close = (fd: number) => this.#asked(`close ${fd}`);
