@@ -39,7 +39,7 @@ Deno.test("[T-15] an ON behind a TRY that the server does not answer waits, and 
   match(await peer.hear() ?? "", /^GIVE n0 /);
   await using cut = await cutOff("a");
   await peer.say(peer.encode("TRY a 60000 n1\nON a 60000 n2"), "whole");
-  equal(await peer.hear(), "NO n1");
+  match(await peer.hear() ?? "", /^ERR n1 STORE_UNAVAILABLE /);
   await cut.heal();
   match(await peer.hear() ?? "", /^GIVE n2 /);
 });
