@@ -144,14 +144,14 @@ export class Requester {
     const isTimed = typeof wait === "number" && wait > 0;
     const isWaiting = wait === undefined || isTimed;
     const left = () => isTimed ? Math.max(0, Math.ceil(startMs + wait - clock.now())) : wait;
-    let [hasMoved, tryEndsMs] = [false, startMs + ANSWER_MS];
+    let [hasMoved, tryEndsMs] = [false, startMs + (isWaiting ? 0 : ANSWER_MS)];
     for (let leftMs = wait, failures = 0;; leftMs = left()) {
       // With a session, requests are sent in the order in which they were made: do not await then.
       let session = this.#failover.current;
       if (session === undefined) {
         const limitMs = Math.max(0, tryEndsMs - clock.now());
         session = await (isWaiting
-          ? this.#session({ signal, turn, limitMs: leftMs ?? Infinity })
+          ? this.#session({ signal, turn, limitMs: Math.max(leftMs ?? Infinity, limitMs) })
           : this.#failover.session({ signal, turn, limitMs }));
         leftMs = left();
       }
@@ -186,8 +186,8 @@ export class Requester {
         const isMoved = error.code === "DRAINING" ||
           (error instanceof ConnectionError && session.end !== undefined);
         if (!isMoved || !this.#failover.hasLeft(session)) throw error;
-        // A try that has outlived its time did so in a stall of this program, not for want of a server.
-        if (!hasMoved && clock.now() > tryEndsMs) tryEndsMs = clock.now() + ANSWER_MS;
+        // It has outlived its time in a stall of this program, not for want of a server: it gets a last try.
+        if (!hasMoved && clock.now() > startMs + (wait ?? 0) + ANSWER_MS) tryEndsMs = clock.now() + ANSWER_MS;
         hasMoved = true;
       }
     }

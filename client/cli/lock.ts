@@ -297,7 +297,7 @@ export async function acquireLock(
   const patience = isQuiet ? undefined : setTimeout(tellWhy, PATIENCE_MS);
   try {
     for (const askedMs = RUNTIME_CLOCK.now();;) {
-      const nowMs = RUNTIME_CLOCK.now();
+      const [nowMs, asker] = [RUNTIME_CLOCK.now(), client.session];
       const wait = waitMs === Infinity ? undefined : Math.max(0, Math.round(askedMs + waitMs - nowMs));
       try {
         const overdue = everyMs === undefined ? undefined : Math.round(nowMs - startMs);
@@ -310,9 +310,17 @@ export async function acquireLock(
           : thrown;
         // Nor is it when the daemon granted an earlier try too late, and keeps the name for `--at-least`.
         if (passing && error.blockedBy.some(({ session }) => session === client.session)) throw passing;
+        if (asker !== client.session && error.blockedBy.some(({ session }) => session === asker)) {
+          const message =
+            `${error.message}, which is this command's earlier session: that ended while it asked`;
+          throw new LockError({ code: "SESSION_GONE", message });
+        }
+        // Only once: a `--ttl` may be shorter than the way to the daemon.
+        const wasLate = error instanceof LockLostError && error.reason === "expired" &&
+          !(passing instanceof LockLostError);
         const isPassing = error.code === "STORE_UNAVAILABLE" ||
           (error.code === "UNREACHABLE" && waitMs === 0);
-        if (!isPassing || RUNTIME_CLOCK.now() >= askedMs + patienceMs) throw error;
+        if (!wasLate && (!isPassing || RUNTIME_CLOCK.now() >= askedMs + patienceMs)) throw error;
         passing = error;
       }
       await isSettledFirst(new Promise((resolve) => setTimeout(resolve, STORE_PAUSE_MS)), signal);
@@ -568,6 +576,8 @@ async function release({ client, lock, plan, signals }: HeldRun, code: number): 
     tell(isLost ? error.message : `Cannot release ${names}: ${error.message}`);
     return !isLost;
   } finally {
-    if (!isRecorded) tell(`Cannot record that the work of ${names} is done: the next run does it again`);
+    if (!isRecorded) {
+      tell(`Cannot make sure that the work of ${names} counts as done: the next run may do it again`);
+    }
   }
 }

@@ -313,9 +313,10 @@ class Client:
         if options.get("on_yield"):
             fields["yield"] = True
         has_moved, failures = False, 0
+        gives_up = due + ANSWER_SECONDS if wait == 0 else until
         while True:
             try:
-                session = self._session(due + ANSWER_SECONDS if wait == 0 else until)
+                session = self._session(gives_up)
             except LockError as error:
                 if wait and _now() >= until:
                     raise LockTimeout(str(error), "TIMEOUT") from error
@@ -347,7 +348,9 @@ class Client:
                 is_over = is_past and isinstance(error, (ServerGone, LockLost))
                 if self._is_closed or not (session.is_draining or is_over or is_unknown):
                     raise
-                if _now() >= until + (0 if wait else ANSWER_SECONDS):
+                if is_over and not has_moved and _now() > until + ANSWER_SECONDS:
+                    gives_up = _now() + ANSWER_SECONDS  # This program stood still: it gets a last try.
+                if _now() >= gives_up:
                     raise LockTimeout(str(error), "TIMEOUT") from error
                 if is_over:
                     taken.clear()
@@ -573,7 +576,7 @@ class Lock:
         """Makes sure that a lock that was just granted is held, within the wait that ends at `until`."""
 
         def answer(request: _Request) -> None:
-            request.result(-1 if until == math.inf else max(until + ANSWER_SECONDS - _now(), 0))
+            request.result(-1 if until == math.inf else max(until + ANSWER_SECONDS - _now(), ANSWER_SECONDS / 2))
 
         try:
             if self._proof is not None:
@@ -842,7 +845,10 @@ class _Session:
         request = _Request(op, {**fields, **_fields(wait=wait)}, done)
         try:
             self.send(request)
-            while not request.answered.wait(away if wait is None else wait + ANSWER_SECONDS):
+            if wait is not None:
+                # In two parts: after a stall the thread of the session has yet to read what has come.
+                request.answered.wait(wait + ANSWER_SECONDS / 2)
+            while not request.answered.wait(away if wait is None else ANSWER_SECONDS / 2):
                 if self._socket is None and not wait:
                     if any(isinstance(one, LockDenied) for one in list(self.failures.values())):
                         raise LockDenied(f"Cannot {op}: {self.refusal()}", "UNAUTHENTICATED")

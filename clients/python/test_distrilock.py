@@ -1098,6 +1098,16 @@ class ClockTest(unittest.TestCase):
                 with distrilock.connect([one.url, two.url]) as client:
                     self.assertTrue(client.acquire("a").held)
 
+    def test_try_or_short_wait_gets_its_answer_though_the_program_stood_still(self) -> None:
+        really, asleep = distrilock._now, [0.0]
+        hello = {"grace": 2_000, "secret": "x"}
+        for wait in (0, 1):
+            with FakeServer(hello) as one, FakeServer(hello) as two:
+                one.before["acquire"] = lambda: asleep.__setitem__(0, asleep[0] + 5)
+                with mock.patch("distrilock._now", lambda: really() + asleep[0]):
+                    with distrilock.connect([one.url, two.url]) as client:
+                        self.assertTrue(client.acquire("a", wait=wait).held)
+
     def test_grant_after_a_pause_is_held_if_the_server_vouches_for_it_again(self) -> None:
         really, asleep = distrilock._now, [0.0]
         for ping in ({"validFor": 60_000}, {}):

@@ -335,3 +335,32 @@ Deno.test("acquire writes the key of its lock, though its daemon begins to drain
     await run(servers, "lock -n deploy -- true", 0);
   });
 });
+
+Deno.test("a command asks again when its grant has expired on the way", () =>
+  scene(async ({ url }) => {
+    await using client = await connect(url);
+    const held = await client.acquire("a");
+    await using waiting = startCommand(url, ["acquire", "a", "--ttl", "1h"]);
+    await eventually("the wait", async () => (await client.who("a")).waitingCount === 1);
+    waiting.kill("SIGSTOP");
+    await held.release();
+    await (await client.acquire("a")).release();
+    waiting.kill("SIGCONT");
+    equal((await within("the end", waiting.status)).code, 0);
+  }));
+
+for (const [blocker, code] of [["another client", 0], ["its own earlier session", 69]] as const) {
+  Deno.test(`a command with -E 0 that stood still past its wait, kept out by ${blocker}, ends with ${code}`, () =>
+    scene(async ({ url }) => {
+      await using client = await connect(url);
+      const held = await client.acquire("a");
+      const words = "lock a -w 3 -E 0 --grace 5 --at-least 1m -- false".split(" ");
+      await using waiting = startCommand(url, words);
+      await eventually("the wait", async () => (await client.who("a")).waitingCount === 1);
+      waiting.kill("SIGSTOP");
+      if (code !== 0) await held.release();
+      await new Promise((resolve) => setTimeout(resolve, 6_000));
+      waiting.kill("SIGCONT");
+      equal((await within("the end", waiting.status)).code, code);
+    }));
+}
