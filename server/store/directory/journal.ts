@@ -167,6 +167,8 @@ export interface Run {
 export interface SessionJournals {
   /** Whether it is time to {@link replace} the journal of this daemon, since most of it is out of date. */
   readonly isLong: boolean;
+  /** Where a worker writes, this gets the errors that would be thrown; `isFirst`: the last write worked. */
+  onFailed?: (error: Error, how: { readonly isFirst: boolean }) => void;
   /**
    * Adds changes to it. Throws an Error when it cannot grow: then new locks may be missing until it is
    * replaced, but all that it has is true.
@@ -264,7 +266,7 @@ export class Journals implements SessionJournals {
   #generation = 0;
   /** The first line of the journal. */
   #head: Run | undefined;
-  readonly #path: string;
+  #path: string;
   #fd = -1;
   #bytes = 0;
   #bytesMax = BYTES_MAX;
@@ -321,7 +323,16 @@ export class Journals implements SessionJournals {
     this.#clock = clock;
     this.#run = run;
     this.#directory = `${directory}/${PRIVATE_DIRECTORY}`;
-    this.#path = `${this.#directory}/journal-${run.slot}-${run.run}-${crypto.randomUUID()}`;
+    this.#path = this.#newPath();
+  }
+
+  #newPath(): string {
+    return `${this.#directory}/journal-${this.#run.slot}-${this.#run.run}-${crypto.randomUUID()}`;
+  }
+
+  /** Whether this daemon has no journal, or the file server has forgotten its lock on it. */
+  isLost(): boolean {
+    return this.#fd < 0 || this.#calls.read(this.#fd, new Uint8Array(1), 0) < 0;
   }
 
   get isLong(): boolean {
@@ -364,6 +375,12 @@ export class Journals implements SessionJournals {
     // On NFS all marks count, so none of these files is made.
     if (this.#generation === 0 && !this.#run.isLate) this.#forgetEnded();
     this.#generation ||= 1 + Math.max(0, ...this.#all()?.map(({ run }) => run?.generation ?? 0) ?? []);
+    if (this.#run.isLate && this.#head && this.isLost()) {
+      // Others may have taken it for that of a dead daemon, and remember that by its name.
+      this.#closeOwn();
+      this.#calls.unlink(this.#path);
+      this.#path = this.#newPath();
+    }
     try {
       this.beginNext(entries);
       this.finishNext();

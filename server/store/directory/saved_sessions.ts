@@ -114,6 +114,8 @@ export class SavedSessions {
   constructor(options: SavedSessionsOptions) {
     this.#options = options;
     this.#epochMs = epochMsOf(options.clock);
+    options.journals.onFailed = (error, { isFirst }) =>
+      this.#failed(error, { isFirst, repairMs: this.#repair.dueMs });
     this.#write(() => options.journals.replace([]));
   }
 
@@ -208,15 +210,22 @@ export class SavedSessions {
 
   /** `repairMs`: when the journal has to be replaced, even if this works. */
   #write(write: () => void, repairMs = Infinity): void {
-    const { log, clock, timers } = this.#options;
     try {
       write();
-      timers.set(this.#repair, repairMs);
+      this.#options.timers.set(this.#repair, repairMs);
     } catch (error) {
-      this.#uncopied = undefined;
-      if (this.#repair.dueMs === Infinity) log.warn("store.sessions_unsaved", { error });
-      timers.set(this.#repair, Math.min(repairMs, clock.now() + REPAIR_INTERVAL_MS));
+      this.#failed(error, { isFirst: this.#repair.dueMs === Infinity, repairMs });
     }
+  }
+
+  #failed(
+    error: unknown,
+    { isFirst, repairMs }: { readonly isFirst: boolean; readonly repairMs: number },
+  ): void {
+    const { log, clock, timers } = this.#options;
+    this.#uncopied = undefined;
+    if (isFirst) log.warn("store.sessions_unsaved", { error });
+    timers.set(this.#repair, Math.min(repairMs, clock.now() + REPAIR_INTERVAL_MS));
   }
 
   /**
@@ -237,8 +246,6 @@ export class SavedSessions {
       const goesOn = proceed(taken);
       // Written down here before it is deleted there.
       if (taken) this.commit();
-      // A worker that had no room for the journal says so only now.
-      if (taken && "code" in taken) this.#write(() => journals.append([]), this.#repair.dueMs);
       return goesOn;
     });
   }
@@ -253,6 +260,7 @@ export class SavedSessions {
     const { timers, journals } = this.#options;
     if (this.#repair.dueMs !== Infinity) timers.set(this.#repair, 0);
     this.commit();
+    journals.onFailed = () => {};
     for (const task of [this.#repair, this.#copy]) timers.set(task, Infinity);
     journals.close(this.#all().length === 0);
   }

@@ -217,7 +217,8 @@ export class ClaimHost {
   #save({ entries, isWhole }: Extract<Operation, { op: "save" }>): Answer {
     try {
       if (isWhole) this.#journals.replace(entries);
-      else this.#journals.append(entries);
+      else if (entries.length > 0 || !this.#journals.isLost()) this.#journals.append(entries);
+      else throw new Error("Cannot write the journal: the file server has lost it, or its lock");
       return { type: "saved", isLong: this.#journals.isLong };
     } catch (error) {
       const message = error instanceof Error ? error.message : `${error}`;

@@ -119,7 +119,7 @@ export class NfsClaims implements Arbiter {
   readonly #options: NfsClaimsOptions;
   readonly #host: ArbiterHost;
   readonly #lanes: Lanes;
-  readonly journals: SessionJournals;
+  readonly journals: RemoteJournals;
   readonly #known = new Map<string, RemoteClaim>();
   readonly #asked = new Set<Asked>();
   readonly #attempts = new Map<LockRequest, Attempt>();
@@ -543,7 +543,8 @@ export class NfsClaims implements Arbiter {
       // Logged once for each reason.
       if (message !== "" && message !== this.#unsigned) log.warn("store.roster_unsigned", { message });
       this.#unsigned = message;
-      if (answer.type !== "signed") return;
+      // A server that has forgotten the lock on the roster has forgotten that on the journal.
+      if (answer.type !== "signed") return this.journals.check();
       if (answer.dropped) log.warn("store.locks_dropped", { locks: answer.dropped });
       entry.onTexts(answer.peers);
     });
@@ -606,12 +607,13 @@ type LeftAnswered = (left: LeftNames, now: number) => void;
 /** The journals of a directory on NFS. They are written a little later than the answers of the daemon. */
 class RemoteJournals implements SessionJournals {
   isLong = false;
+  onFailed?: NonNullable<SessionJournals["onFailed"]>;
   readonly #lanes: Lanes;
   readonly #inTime: (done: LeftAnswered) => LeftAnswered;
   #entries: Entry[] = [];
   #isWhole = false;
   #isSaving = false;
-  #fault: string | undefined;
+  #hasFailed = false;
 
   /** `inTime` returns a callback that is called with nothing if no answer arrives in time. */
   constructor(lanes: Lanes, inTime: (done: LeftAnswered) => LeftAnswered) {
@@ -619,13 +621,9 @@ class RemoteJournals implements SessionJournals {
     this.#inTime = inTime;
   }
 
-  /** Throws if the last changes could not be written. */
   append(entries: readonly Entry[]): void {
     for (const entry of entries) this.#entries.push(entry);
     if (!this.#isSaving) this.#save();
-    const message = this.#fault;
-    this.#fault = undefined;
-    if (message !== undefined) throw new Error(message);
   }
 
   replace(entries: readonly Entry[]): void {
@@ -645,9 +643,24 @@ class RemoteJournals implements SessionJournals {
     this.#lanes.send(COMMON_LANE, { op: "save", entries, isWhole }, (answer) => {
       this.#isSaving = false;
       this.isLong = answer.type === "saved" && answer.isLong;
-      this.#fault = answer.type === "refused" ? answer.refusal.message : undefined;
+      this.#heard(answer);
       this.#save();
     });
+  }
+
+  /** Finds out whether the journal can be written: a daemon without requests would never notice. */
+  check(): void {
+    this.#lanes.send(
+      COMMON_LANE,
+      { op: "save", entries: [], isWhole: false },
+      (answer) => this.#heard(answer),
+    );
+  }
+
+  #heard(answer: Answer): void {
+    const isFirst = !this.#hasFailed;
+    this.#hasFailed = answer.type === "refused";
+    if (answer.type === "refused") this.onFailed?.(new Error(answer.refusal.message), { isFirst });
   }
 
   take(
@@ -657,8 +670,9 @@ class RemoteJournals implements SessionJournals {
   ): void {
     const find = (isTaken: boolean, found: (session: TakenSession | Fault | undefined) => void) => {
       this.#lanes.send(COMMON_LANE, { op: "find", session, isTaken }, (answer) => {
-        if (answer.type === "refused") found(answer.refusal);
-        else found(answer.type === "found" ? answer.session : undefined);
+        if (answer.type !== "refused") return found(answer.type === "found" ? answer.session : undefined);
+        this.check();
+        found(answer.refusal);
       });
     };
     find(false, (found) => {

@@ -15,6 +15,7 @@ import { PRIVATE_DIRECTORY } from "../../../../../server/store/directory/lock_fi
 import { secretOf } from "../../../../../server/store/directory/saved_sessions.ts";
 import { MARK_SLOTS } from "../../../../../server/store/directory/record.ts";
 import { FaultyFiles } from "../../../../support/faulty_files.ts";
+import { forgetfulFiles } from "../../../../support/forgetful_files.ts";
 import { friends } from "../../../../support/lock_model_parts.ts";
 import { convert, GRACE_MS, GRACED, said, waited } from "../../../../support/mark_scenario.ts";
 import {
@@ -1894,6 +1895,39 @@ Deno.test("[I-18] on NFS a lock goes on though one daemon after the other dies w
   const last = bench.daemon(SAVES.NFS);
   deepEqual(last.adopt("g")?.lost, []);
   equal(last.verified(1, "g"), token);
+});
+
+for (const way of ["leave", "come to"]) {
+  Deno.test(`[I-18] on NFS locks can ${way} a quiet daemon whose locks the server had forgotten`, () => {
+    using bench = new StoreBench();
+    const { calls, forget } = forgetfulFiles(bench.libc);
+    const [forgotten, other] = [bench.daemon({ ...SAVES.NFS, wrap: () => calls }), bench.daemon(SAVES.NFS)];
+    bench.pass(1);
+    forget();
+    // The other daemon takes its journal for that of a dead one.
+    equal(other.adopt("unknown"), undefined);
+    bench.pass(BENCH_LEASE_MS);
+    const [from, to] = way === "leave" ? [forgotten, other] : [other, forgotten];
+    const token = from.grant(1, "EX", GRACED);
+    from.kill();
+    deepEqual(to.adopt("g")?.lost, []);
+    equal(to.verified(1, "g"), token);
+  });
+}
+
+Deno.test("[I-18] on NFS a quiet daemon writes its journal once there is room, and warns once", () => {
+  using bench = new StoreBench();
+  const [one, other] = [bench.daemon(SAVES.NFS), bench.daemon(SAVES.NFS)];
+  const token = one.grant(1, "EX", GRACED);
+  one.calls.fail({ kind: "write", times: Infinity, errno: ERRNO.ENOSPC });
+  one.wait(2, "EX", GRACED);
+  bench.pass(BENCH_LEASE_MS);
+  one.calls.heal();
+  bench.pass(1_000);
+  equal(one.reports.filter((event) => event === "store.sessions_unsaved").length, 1);
+  one.kill();
+  deepEqual(other.adopt("g")?.lost, []);
+  equal(other.verified(1, "g"), token);
 });
 
 Deno.test("a session that is being resumed on NFS is not resumed a second time meanwhile", () => {
