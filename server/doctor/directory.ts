@@ -459,7 +459,7 @@ const NEEDED = ["ledger", "roster", "secret", ""].map((name) => `${PRIVATE_DIREC
 
 /**
  * Checks the owners of the directory and the files in it, and tries to open them. Root can open all files, so
- * for root it checks whether the owner of the directory could.
+ * for root it checks whether the owner of the directory could, or the group for which root has made it.
  */
 function tryOwners(calls: ExaminationCalls, directory: string): Finding[] {
   const own = Deno.statSync(directory);
@@ -469,7 +469,8 @@ function tryOwners(calls: ExaminationCalls, directory: string): Finding[] {
     const fd = calls.open(`${directory}/${path}`, "existing");
     if (fd >= 0) calls.close(fd);
     else if (-fd !== ERRNO.EISDIR) return errnoClass(-fd) === "permission" && -fd !== ERRNO.EROFS;
-    return own.uid !== 0 && !isOpenTo(own, `${directory}/${path}`);
+    const isForGroup = own.gid !== 0 && ((own.mode ?? 0) & 0o022) === 0o020;
+    return (own.uid !== 0 || isForGroup) && !isOpenTo(own, `${directory}/${path}`);
   });
   const isOutsider = closed.some((path) => isOpenTo(own, `${directory}/${path}`, { asOwner: false }));
   return judgeOwners(directory, own, { closed, isOutsider });
@@ -494,7 +495,7 @@ function isOpenTo(directory: Deno.FileInfo, path: string, { asOwner = true } = {
   try {
     const { uid, gid, mode } = Deno.statSync(path);
     const isOfGroup = gid === directory.gid && ((mode ?? 0) & 0o060) === 0o060;
-    return (asOwner && uid === directory.uid) || isOfGroup || ((mode ?? 0) & 0o006) === 0o006;
+    return (asOwner && uid !== 0 && uid === directory.uid) || isOfGroup || ((mode ?? 0) & 0o006) === 0o006;
   } catch (error) {
     // The file was removed meanwhile.
     if (error instanceof Deno.errors.NotFound) return asOwner;

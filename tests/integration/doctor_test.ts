@@ -230,6 +230,18 @@ Deno.test("root makes files for the user of the directory, and finds those that 
   }
 });
 
+Deno.test("root finds the files that are closed to the group for which it has made a directory", async () => {
+  if (Deno.uid() !== 0) return console.log("not tried: only root can give files to any group");
+  using directory = temporaryDirectory();
+  const { path } = directory;
+  Deno.chownSync(path, 0, NOBODY);
+  Deno.chmodSync(path, 0o2770);
+  await (await startDaemon(path))[Symbol.asyncDispose]();
+  Deno.writeTextFileSync(`${path}/old.lck`, "", { mode: 0o600 });
+  match((await mend(path, "owners")).text, /^1 files .* old\.lck/);
+  deepEqual(await troublesOfNobody(path), []);
+});
+
 for (const folder of [".distrilock", ".distrilock/ended"]) {
   Deno.test(`a daemon refuses a directory whose ${folder} is a link, and leaves its target alone`, async () => {
     using directory = temporaryDirectory();
