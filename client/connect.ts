@@ -38,9 +38,9 @@ export interface ConnectOptions {
   /**
    * How long the session outlives a lost connection, in milliseconds, 1,000 to 366 days (a server may allow
    * less). Within it the client resumes the session over another connection, with its locks and its places in
-   * queues; until then, new requests for locks wait, too. After it, all locks are lost. The client's own
-   * clock counts it from the last heartbeat request that was answered, less a margin. Absent: locks end with
-   * their connection, at once.
+   * queues; if it has any, new requests for locks wait until then, too. After it, all locks are lost. The
+   * client's own clock counts it from the last heartbeat request that was answered, less a margin. Absent:
+   * locks end with their connection, at once.
    */
   readonly grace?: number | undefined;
   /** Aborts the attempt to connect; has no effect later. */

@@ -182,7 +182,7 @@ class Client:
       a warning.
     - `connect_timeout` is how long servers are tried, now and whenever a request finds no session. A request
       with `wait=0` waits 2 s for that. While a session with a grace has no connection, `who` and `ask` give
-      up after `connect_timeout`, too; locks wait for it.
+      up after `connect_timeout`, too; locks wait for it, if it holds or waits for any.
     """
 
     def __init__(
