@@ -30,6 +30,7 @@ import type { Admission, Candidate, Claims } from "../../lock/claims.ts";
 import type { SetValue } from "../../lock/commands.ts";
 import { compatible, covers } from "../../lock/mode.ts";
 import { isBelow } from "../../lock/paths.ts";
+import type { LockRequest } from "../../lock/request.ts";
 import { GraceMarks, hasMarks, type Runs, type Slots } from "./grace_marks.ts";
 import { Journals, type TakenSession } from "./journal.ts";
 import { Ledger, LedgerBusyError, LedgerError } from "./ledger.ts";
@@ -785,6 +786,8 @@ export interface ArbiterHost {
   lose(name: string, now: number): void;
   /** The answer to an admission that came `"later"`. */
   admitted(candidate: Candidate, answer: Exclude<Admission, "later">, now: number): void;
+  /** Calls `tell` when no journal would contradict a grant to the request: within the call, or later. */
+  beforeTelling(request: LockRequest, tell: () => void): void;
   /** The `"later"` answer to a value. */
   valueSet(command: SetValue, refusal: Fault | undefined): void;
   /** Returns a holder of the name here, for people at other daemons. */

@@ -16,7 +16,7 @@ import type {
 } from "../../../client/protocol/messages.ts";
 import { MODES } from "../../../client/protocol/modes.ts";
 import { type Clock, epochMsOf } from "../../base/clock.ts";
-import type { Timers } from "../../base/deadlines.ts";
+import type { Task, Timers } from "../../base/deadlines.ts";
 import {
   distinct,
   explain,
@@ -27,7 +27,8 @@ import {
   termsOf,
   wallTime,
 } from "../../lock/answers.ts";
-import type { EffectSink, LockCommand, SessionId, SessionTerms } from "../../lock/commands.ts";
+import type { EffectSink, LockCommand, Renew, SessionId, SessionTerms } from "../../lock/commands.ts";
+import { TRY_ADMISSION_MS } from "../../lock/claims.ts";
 import { isRelated, meetingPoints } from "../../lock/paths.ts";
 import { named, withoutSlot } from "../../lock/slots.ts";
 import type { ContinuedRequest, LockRequest, SessionLocks } from "../../lock/request.ts";
@@ -99,6 +100,7 @@ export class DirectoryStore extends LockTable implements Store {
       retry: (name, now) => table.retry(name, now),
       lose: (name, now) => table.lose(name, "store", now),
       admitted: (candidate, answer, now) => table.admitted(candidate, answer, now),
+      beforeTelling: (request, tell) => table.#saved ? table.#saved.beforeTelling(request, tell) : tell(),
       valueSet: (command, refusal) => table.valueSet(command, refusal),
       holderOf: (name) => table.#holderOf(name),
       awaited: (name, mode, now) => table.awaited(name, mode, now),
@@ -182,6 +184,22 @@ export class DirectoryStore extends LockTable implements Store {
   override endSession(id: SessionId, now: number): void {
     this.#saved?.end(id);
     super.endSession(id, now);
+  }
+
+  /** On NFS a longer `ttl` waits for the journal: the next daemon would end the lock by the shorter one. */
+  override renew(command: Renew, now: number): void {
+    const { session, request, lock, ttlMs = 0 } = command;
+    const held = this.guarantee === "nfs" ? this.lockOf(command) : undefined;
+    if (!this.#saved || !held || held.graceMs === 0 || ttlMs <= held.ttlMs) return super.renew(command, now);
+    const message = `Cannot renew ${lock} for longer: the file server does not answer`;
+    const run = () => this.#emit({ type: "refused", session, request, code: "STORE_UNAVAILABLE", message });
+    const refusal: Task = { dueMs: Infinity, heapIndex: -1, run };
+    this.#timers.set(refusal, now + TRY_ADMISSION_MS);
+    this.#saved.beforeTelling(held, () => {
+      if (refusal.heapIndex === -1) return;
+      this.#timers.set(refusal, Infinity);
+      super.renew(command, this.#clock.now());
+    });
   }
 
   protected override changed(request: LockRequest): void {

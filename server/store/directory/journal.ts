@@ -69,8 +69,8 @@ const OVERDUE_BYTES_MAX = 32 * 2 ** 20;
 const CLOCK_READ_MS = 10;
 /** The same for the clock of a file server, whose times of files go in steps. */
 const SERVER_CLOCK_READ_MS = 50;
-/** Blanks after the first line on NFS, which leave room for {@link Run.serverEpochMs}. */
-const HEAD_ROOM = " ".repeat(32);
+/** Blanks after the first line on NFS, which leave room for `serverEpochMs` and `isClosed`. */
+const HEAD_ROOM = " ".repeat(48);
 /** Most characters of the end, the `ttl`, the token and the flag of a lock together. See {@link lineOf}. */
 const CHANGING_LENGTH_MAX = 13 + 11 + 16 + 5;
 /** How a journal ends that is not whole yet. */
@@ -151,6 +151,8 @@ export interface Run {
   readonly slot: number;
   /** A lock that the journal lacks may have been told: it is written after the answers, or had no room. */
   readonly isLate?: boolean;
+  /** Its daemon has closed it in order: though written late, it has all renewals. */
+  readonly isClosed?: boolean;
   /** The boot of the machine. Absent where hosts share a directory: they go by the file server's clock. */
   readonly boot?: string | undefined;
   /** The wall clock at that boot by which the journal has its times, in milliseconds since 1970. */
@@ -183,6 +185,8 @@ export interface SessionJournals {
    */
   beginNext?(entries: readonly Entry[]): void;
   finishNext?(): void;
+  /** Where a worker writes: calls `done` when it has dealt with all changes so far. */
+  afterWrites?(done: () => void): void;
   /**
    * Finds a session that a dead daemon had, and calls `proceed` with it if `isProven` accepts it; else with
    * undefined, or with a fault when journals cannot be read now. The session is this daemon's from then on:
@@ -351,10 +355,14 @@ export class Journals implements SessionJournals {
       ? knownMs
       : Math.round(nearestMs);
     this.#run = { ...this.#run, serverEpochMs };
-    if (this.#fd < 0 || !this.#head || this.#head.serverEpochMs === serverEpochMs) return;
-    const head = { ...this.#head, serverEpochMs };
+    if (this.#head?.serverEpochMs !== serverEpochMs) this.#changeHead({ serverEpochMs });
+  }
+
+  /** Writes over the first line, if that is possible. */
+  #changeHead(change: Partial<Run>): void {
+    if (this.#fd < 0 || !this.#head) return;
+    const head = { ...this.#head, ...change };
     const line = new TextEncoder().encode(`${JSON.stringify(head)}\n`);
-    // Else the next call tries again.
     if (this.#calls.write(this.#fd, line, 0) === line.length) this.#head = head;
   }
 
@@ -466,6 +474,7 @@ export class Journals implements SessionJournals {
   close(isEmpty: boolean): void {
     this.#dropNext();
     if (isEmpty) this.#calls.unlink(this.#path);
+    else if (this.#run.isLate) this.#changeHead({ isClosed: true });
     this.#closeOwn();
     for (const { fd } of this.#dead.values()) this.#calls.close(fd);
     this.#dead.clear();
@@ -826,7 +835,10 @@ export class Journals implements SessionJournals {
       const session = journal.sessions.get(id);
       if (!session || !isProven(session.saved)) return;
       const { run = -1, generation = 0 } = journal.run ?? {};
-      const taken = { ...session, run, generations: Math.max(1, this.#generation - generation) };
+      const mayLackRenewals = this.#run.isLate && !journal.run?.isClosed;
+      const deadWallMs = this.#epochMs + Math.ceil(journal.deadMs);
+      const requests = mayLackRenewals ? renewedAt(session.requests, deadWallMs) : session.requests;
+      const taken = { ...session, requests, run, generations: Math.max(1, this.#generation - generation) };
       // Else it might be in no journal afterwards, or in both.
       const hasRoom = this.#reserve(this.#fd, this.#bytes, entriesOf(id, taken)) &&
         this.#reserve(journal.fd, size, [[id, null]]);
@@ -959,6 +971,17 @@ export class Journals implements SessionJournals {
       } else journal.sessions.delete(id);
     }
   }
+}
+
+/** Returns requests as if each lock with a `ttl` had been renewed at `wallMs`. */
+function renewedAt(requests: TakenSession["requests"], wallMs: number): TakenSession["requests"] {
+  return new Map(
+    requests.entries().map(([lock, saved]) => {
+      const { ttlMs, sinceMs, places, wanted: { maxHoldMs } } = saved;
+      if (ttlMs === null || places[0]?.token === 0) return [lock, saved];
+      return [lock, { ...saved, endsMs: Math.min(wallMs + ttlMs, sinceMs + (maxHoldMs ?? Infinity)) }];
+    }),
+  );
 }
 
 /** Returns how long after the host of one run that of another has booted; undefined: not known. */

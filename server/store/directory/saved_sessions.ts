@@ -102,6 +102,8 @@ export class SavedSessions {
   readonly #sessions = new Map<SessionId, OwnSession>();
   readonly #changed = new Set<LockRequest>();
   readonly #ended: SessionId[] = [];
+  /** The requests that the journal must not have now, and for how many calls of {@link beforeTelling}. */
+  readonly #withheld = new Map<LockRequest, number>();
   /** Tries a journal again that could not be written; due at Infinity while it is whole. */
   readonly #repair: Task = { dueMs: Infinity, heapIndex: -1, run: () => this.commit() };
   /** The requests that the next journal still lacks; undefined while none is being written. */
@@ -147,6 +149,28 @@ export class SavedSessions {
   /** Notes that a request has changed. */
   change(request: LockRequest): void {
     if (request.graceMs > 0) this.#changed.add(request);
+  }
+
+  /**
+   * Calls `tell` when a client may be told that a request has more than before. A journal that is written
+   * after the answers may lack a lock, whose grace mark then counts. But it must not have that lock as it
+   * was, nor its predecessor: the next daemon would continue that, and give the name away.
+   */
+  beforeTelling(request: LockRequest, tell: () => void): void {
+    const { journals } = this.#options;
+    if (!journals.afterWrites) return tell();
+    const withhold = (change: 1 | -1) => {
+      const count = (this.#withheld.get(request) ?? 0) + change;
+      if (count > 0) this.#withheld.set(request, count);
+      else this.#withheld.delete(request);
+      this.change(request);
+    };
+    withhold(1);
+    this.commit();
+    journals.afterWrites(() => {
+      withhold(-1);
+      tell();
+    });
   }
 
   /** Writes down all changes. Failures are logged: then new locks end with this daemon. */
@@ -258,6 +282,9 @@ export class SavedSessions {
   /** Closes the journal, and leaves it to the next daemon. */
   close(): void {
     const { timers, journals } = this.#options;
+    // Nothing is told any more.
+    for (const request of this.#withheld.keys()) this.change(request);
+    this.#withheld.clear();
     if (this.#repair.dueMs !== Infinity) timers.set(this.#repair, 0);
     this.commit();
     journals.onFailed = () => {};
@@ -277,6 +304,11 @@ export class SavedSessions {
       }
       request.isSaved = false;
       return request.isKept ? this.#noteKept(request, entries) : undefined;
+    }
+    if (this.#withheld.has(request)) {
+      if (request.isSaved) entries.push([id, request.id]);
+      request.isSaved = false;
+      return;
     }
     if (request.graceMs === 0 || state === "admitting") return;
     if (!session) {

@@ -209,12 +209,20 @@ export class NfsClaims implements Arbiter {
     if (attempt) attempt.open++;
     // Else two waiters would each keep the other from the names at which it has left its notes.
     const competes = request.hasWaited && request.enough > 1;
-    this.#send(claim, { op: "admit", name, mode, union, graceMs, tells, competes }, (answer, then) => {
+    const finish = (answer: Answer) => {
+      const then = this.#options.clock.now();
       claim.admissions--;
       if (answer.type === "outside") attempt?.refused.push(claim);
       if (this.#asked.delete(asked)) this.#host.admitted(candidate, this.#judge(asked, answer), then);
       if (attempt && --attempt.open === 0) this.#endAttempt(attempt, then);
       this.#calmIfDone(claim);
+      this.#forgetIfIdle(claim);
+    };
+    this.#send(claim, { op: "admit", name, mode, union, graceMs, tells, competes }, (answer) => {
+      // Judged now too, so that a loss of the claim is noticed while the journal is written.
+      const isGranted = this.#asked.has(asked) && typeof this.#judge(asked, answer) === "number";
+      if (isGranted) this.#host.beforeTelling(request, () => finish(answer));
+      else finish(answer);
     });
     return "later";
   }
@@ -597,7 +605,7 @@ export class NfsClaims implements Arbiter {
 
   #forgetIfIdle(claim: RemoteClaim): void {
     const { name, wanted, errands, awaiting, heapIndex, unnoted, continuing, attempts } = claim;
-    const isUsed = wanted !== "NL" || errands + continuing > 0 || attempts?.size;
+    const isUsed = wanted !== "NL" || errands + continuing + claim.admissions > 0 || attempts?.size;
     if (!isUsed && !awaiting && heapIndex === -1 && !unnoted) this.#known.delete(name);
   }
 }
@@ -614,6 +622,9 @@ class RemoteJournals implements SessionJournals {
   #isWhole = false;
   #isSaving = false;
   #hasFailed = false;
+  /** Who waits for the changes that were sent, and who for those that are sent next. */
+  #afterSent: (() => void)[] = [];
+  readonly #afterNext: (() => void)[] = [];
 
   /** `inTime` returns a callback that is called with nothing if no answer arrives in time. */
   constructor(lanes: Lanes, inTime: (done: LeftAnswered) => LeftAnswered) {
@@ -633,6 +644,11 @@ class RemoteJournals implements SessionJournals {
     if (!this.#isSaving) this.#save();
   }
 
+  afterWrites(done: () => void): void {
+    if (!this.#isSaving) done();
+    else (this.#entries.length > 0 || this.#isWhole ? this.#afterNext : this.#afterSent).push(done);
+  }
+
   /** Sends all changes since the last time. */
   #save(): void {
     const [entries, isWhole] = [this.#entries, this.#isWhole];
@@ -644,7 +660,10 @@ class RemoteJournals implements SessionJournals {
       this.#isSaving = false;
       this.isLong = answer.type === "saved" && answer.isLong;
       this.#heard(answer);
+      const waiting = this.#afterSent;
+      this.#afterSent = this.#afterNext.splice(0);
       this.#save();
+      for (const done of waiting) done();
     });
   }
 

@@ -1346,7 +1346,9 @@ for (const setMs of [7_200_000, -7_200_000]) {
       using bench = new StoreBench();
       const one = bench.daemon(saves);
       one.grant(1, "EX", { ...GRACED, name: "y" });
-      const wanted = { names: ["x"], mode: "EX", waitMs: 0, ttlMs: 2_000 } as const;
+      // On NFS a `ttl` begins anew after a kill, up to `maxHold`.
+      const life = saves.over === "nfs" ? { ttlMs: 2_000, maxHoldMs: 2_000 } : { ttlMs: 2_000 };
+      const wanted = { names: ["x"], mode: "EX", waitMs: 0, ...life } as const;
       one.store.acquire({ session: "g" as SessionId, request: 2, ...wanted }, bench.nowMs);
       one.work();
       bench.wallOffsetMs += setMs;
@@ -1895,6 +1897,92 @@ Deno.test("[I-18] on NFS a lock goes on though one daemon after the other dies w
   const last = bench.daemon(SAVES.NFS);
   deepEqual(last.adopt("g")?.lost, []);
   equal(last.verified(1, "g"), token);
+});
+
+/** Lets the worker of a daemon on NFS do one thing at a time, and kills it at an answer of that type. */
+function killAt(bench: StoreBench, daemon: BenchDaemon, type: string, ask: () => void): void {
+  const known = daemon.effects.length;
+  ask();
+  for (let steps = 0; !daemon.effects.slice(known).some((effect) => effect.type === type); steps++) {
+    ok(steps < 20, `it says ${type}`);
+    daemon.store.commit();
+    daemon.courier?.work(1);
+    daemon.store.tick(bench.nowMs);
+  }
+  daemon.kill();
+}
+
+for (const hasWaited of [false, true]) {
+  Deno.test(`[I-1] on NFS a daemon that dies at a grant leaves nothing older of its name (waited: ${hasWaited})`, () => {
+    using bench = new StoreBench();
+    const [one, other] = [bench.daemon(SAVES.NFS), bench.daemon(SAVES.NFS)];
+    const [first, next] = ["g", "next"] as [SessionId, SessionId];
+    one.grant(1, "EX", GRACED);
+    one.grant(1, "EX", { ...GRACED, session: next, name: "y" });
+    if (hasWaited) one.wait(2, "EX", { session: next });
+    killAt(bench, one, "granted", () => {
+      one.store.release({ session: first, request: 2, lock: 1 }, bench.nowMs);
+      if (hasWaited) return;
+      one.store.acquire({ session: next, request: 2, names: ["x"], mode: "EX", waitMs: 0 }, bench.nowMs);
+    });
+    for (const session of [first, next]) ok(other.adopt(session));
+    deepEqual([other.store.lockCount, other.store.waiterCount], [1, 0]);
+    other.store.endSession(first, bench.nowMs);
+    ok(waited(bench, other, 1, "EX") >= GRACE_MS);
+  });
+}
+
+Deno.test("[I-1] on NFS a lock does not go on in the mode, or with the ttl, from before an answer", () => {
+  for (const change of ["NL", "CR", "PR", "PW", "ttl"] as const) {
+    using bench = new StoreBench();
+    const [one, other] = [bench.daemon(SAVES.NFS), bench.daemon(SAVES.NFS)];
+    const renew = (ttlMs: number) =>
+      one.store.renew({ session: "g" as SessionId, request: 2, lock: 1, ttlMs }, bench.nowMs);
+    one.grant(1, change === "ttl" ? "EX" : change, GRACED);
+    renew(1_000);
+    one.work();
+    if (change === "ttl") killAt(bench, one, "renewed", () => renew(60_000));
+    else killAt(bench, one, "converted", () => convert(bench, one, 1, "EX"));
+    ok(other.adopt("g"));
+    equal(other.store.lockCount, 0, change);
+    ok(waited(bench, other, 1, "PR") >= GRACE_MS, change);
+  }
+});
+
+Deno.test("[I-12] on NFS a renewal during a cut counts after a death, and one for longer is refused", () => {
+  using bench = new StoreBench();
+  const [one, other] = [bench.daemon(SAVES.NFS), bench.daemon(SAVES.NFS)];
+  const renew = (request: number, ttlMs: number) =>
+    one.store.renew({ session: "g" as SessionId, request, lock: 1, ttlMs }, bench.nowMs);
+  one.grant(1, "EX", GRACED);
+  renew(2, 3_000);
+  one.work();
+  one.courier!.cutOff = true;
+  renew(3, 60_000);
+  bench.pass(1_000);
+  renew(4, 3_000);
+  deepEqual(one.effects.slice(-2).map((effect) => "code" in effect ? effect.code : effect.type), [
+    "STORE_UNAVAILABLE",
+    "renewed",
+  ]);
+  one.kill();
+  deepEqual(other.adopt("g")?.lost, []);
+  equal(waited(bench, other, 1, "EX"), 3_000);
+});
+
+Deno.test("[I-18] on NFS a daemon that stops in order leaves a lock as it was told last", async () => {
+  using bench = new StoreBench();
+  const [one, other] = [bench.daemon(SAVES.NFS), bench.daemon(SAVES.NFS)];
+  const renewal = { session: "g" as SessionId, request: 2, lock: 1, ttlMs: 3_000 };
+  one.grant(1, "EX", GRACED);
+  one.store.renew(renewal, bench.nowMs);
+  bench.pass(2_000);
+  one.store.renew({ ...renewal, ttlMs: 60_000 }, bench.nowMs);
+  await one.store.close();
+  one.kill();
+  deepEqual(other.adopt("g")?.lost, []);
+  // The clock of the second daemon is a millisecond ahead.
+  equal(waited(bench, other, 1, "EX"), 999);
 });
 
 for (const way of ["leave", "come to"]) {
