@@ -5,11 +5,12 @@
  * @module
  */
 import { fileURLToPath } from "node:url";
-import { EtcdCluster, freePorts, NO_ETCD } from "../support/etcd_cluster.ts";
+import { EtcdCluster, NO_ETCD } from "../support/etcd_cluster.ts";
 import { POSTGRES, startPostgres } from "../support/fencing/postgres_server.ts";
 import { type ServerProcess, startServer } from "../support/fencing/program.ts";
 import { REDIS_SERVER, startRedis } from "../support/fencing/redis_server.ts";
 import type { Order, WireName } from "./load.ts";
+import { freePorts } from "../support/ports.ts";
 
 /** A server that runs. */
 export interface Server extends AsyncDisposable, Pick<Order, "pids" | "ports"> {

@@ -17,6 +17,7 @@ import type { StoreEffect } from "../../server/store/store.ts";
 import { eventually } from "./eventually.ts";
 import { FakeEtcd } from "./fake_etcd.ts";
 import { BOUND } from "./tools.ts";
+import { freePorts } from "./ports.ts";
 
 const MAIN = fileURLToPath(new URL("../../server/main.ts", import.meta.url));
 const PROGRAM = fileURLToPath(new URL("../../", import.meta.url));
@@ -146,6 +147,8 @@ export async function startDaemonProcess(
   through: readonly string[] = [],
 ): Promise<DaemonProcess> {
   const [program = "", ...before] = [...BOUND, ...through, Deno.execPath()];
+  const [tcpPort, httpPort] = freePorts(2);
+  const ports = [`--address=127.0.0.1:${tcpPort}`, `--http-address=127.0.0.1:${httpPort}`];
   const child = new Deno.Command(program, {
     args: [
       ...before,
@@ -155,7 +158,7 @@ export async function startDaemonProcess(
       ...daemonPermissions(directory, through.length > 0),
       ...morePermissions,
       MAIN,
-      ...ANY_PORTS,
+      ...ports,
       ...storeFlags(directory, flags),
     ],
     // The runtime's search for a newer release has sockets for a moment, and tests count the daemon's.

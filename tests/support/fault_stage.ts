@@ -9,7 +9,7 @@
  * @module
  */
 import { type Client, connect, type Lock, LockError } from "../../client/mod.ts";
-import { EtcdMember, freePorts, untilReady } from "./etcd_cluster.ts";
+import { EtcdMember, untilReady } from "./etcd_cluster.ts";
 import { eventually, within } from "./eventually.ts";
 import { DaemonMachine, harm, heal, type Machine, MemberMachine, VictimMachine } from "./fault_machines.ts";
 import type { Fault, PairMeasure } from "./faults.ts";
@@ -17,6 +17,7 @@ import type { Hold } from "./history.ts";
 import { NetSpaces, NO_SPACES } from "./net_spaces.ts";
 import type { Random } from "./random.ts";
 import { pause, StormPlayers } from "./storm_players.ts";
+import { freePorts } from "./ports.ts";
 
 const PLAYERS = 6;
 const RELAYS = 2;

@@ -6,8 +6,8 @@
  */
 import { GrpcMembership } from "../../server/store/etcd/grpc_calls.ts";
 import { type DaemonProcess, startDaemonProcess } from "./daemon.ts";
-import { freePairs } from "./etcd_cluster.ts";
 import { eventually, within } from "./eventually.ts";
+import { freePairs } from "./ports.ts";
 
 /** Quick elections, as all settings of etcd that the daemon does not make: by etcd's own variables. */
 const ENVIRONMENT = { ETCD_HEARTBEAT_INTERVAL: "50", ETCD_ELECTION_TIMEOUT: "500" };
