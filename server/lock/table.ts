@@ -378,7 +378,7 @@ export class LockTable {
       held.ttlMs = ttlMs;
       return this.#answers.refused(command.session, command.request, refusal);
     }
-    this.#startLife(held, now);
+    this.startLife(held, now);
     this.changed(held);
     this.#emit(renewed(command, held, { now, epochMs: this.#epochMs() }));
   }
@@ -677,12 +677,15 @@ export class LockTable {
     request.state = "held";
     request.sinceMs = now;
     for (const place of request.places) {
+      const passed = place.mode === "NL" && place.resource.holdersIn(MODE_BIT.EX).next().value;
+      // NL shares the token of an EX that waits for other names. Else that would get the one of the next CR.
+      if (passed && passed.request.state === "admitting" && !passed.asked) place.token = passed.token;
       place.token = place.resource.newestToken(place.token);
       place.value = this.#claims.value(place.resource.name);
     }
     request.session.add(request);
     this.lockCount++;
-    this.#startLife(request, now);
+    this.startLife(request, now);
     this.changed(request);
     this.#answers.granted(request, true);
     if (request.wanted.yieldNotice) this.#tellOf([request]);
@@ -780,7 +783,7 @@ export class LockTable {
   }
 
   /** Sets when a held lock ends by itself, counted from now. */
-  #startLife(request: LockRequest, now: number): void {
+  protected startLife(request: LockRequest, now: number): void {
     this.#deadlines.remove(request);
     request.startLife(now);
     if (request.endsMs !== Infinity) this.#deadlines.add(request);

@@ -93,6 +93,8 @@ export class DirectoryStore extends LockTable implements Store {
   #saved: SavedSessions | undefined;
   /** Sessions of dead daemons that are being continued, where that takes time. */
   readonly #continuing = new Set<SessionId>();
+  /** For each lock, the time limit of its last renewal that had to wait for the journal. */
+  readonly #renewing = new WeakMap<LockRequest, Task>();
 
   /** Throws the errors of `arbiter`. */
   constructor({ effects, clock, timers, limits, daemon, arbiter: makeArbiter }: DirectoryStoreOptions) {
@@ -190,10 +192,15 @@ export class DirectoryStore extends LockTable implements Store {
   override renew(command: Renew, now: number): void {
     const { session, request, lock, ttlMs = 0 } = command;
     const held = this.guarantee === "nfs" ? this.lockOf(command) : undefined;
-    if (!this.#saved || !held || held.graceMs === 0 || ttlMs <= held.ttlMs) return super.renew(command, now);
-    const message = `Cannot renew ${lock} for longer: the file server does not answer`;
+    if (!this.#saved || !held || held.graceMs === 0 || ttlMs === 0) return super.renew(command, now);
+    const isBehind = (this.#renewing.get(held)?.heapIndex ?? -1) !== -1;
+    if (ttlMs <= held.ttlMs && !isBehind) return super.renew(command, now);
+    // It must not expire meanwhile.
+    this.startLife(held, now);
+    const message = `Cannot renew ${lock} for another ttl: the file server does not answer`;
     const run = () => this.#emit({ type: "refused", session, request, code: "STORE_UNAVAILABLE", message });
     const refusal: Task = { dueMs: Infinity, heapIndex: -1, run };
+    this.#renewing.set(held, refusal);
     this.#timers.set(refusal, now + TRY_ADMISSION_MS);
     this.#saved.beforeTelling(held, () => {
       if (refusal.heapIndex === -1) return;
@@ -470,7 +477,7 @@ export class DirectoryStore extends LockTable implements Store {
     // From the end of the journal on, other daemons continue the locks: they must not find them taken.
     this.commit();
     this.#arbiter.unlockAll?.();
-    this.#saved?.close();
+    this.#saved?.close({ isTaking: this.#continuing.size > 0 });
     return this.#closed = this.#arbiter.close();
   }
 

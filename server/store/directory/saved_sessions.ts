@@ -279,8 +279,8 @@ export class SavedSessions {
     this.#options.journals.left(done);
   }
 
-  /** Closes the journal, and leaves it to the next daemon. */
-  close(): void {
+  /** Leaves the journal to the next daemon. `isTaking`: it may have a session that is not open yet. */
+  close({ isTaking }: { readonly isTaking: boolean }): void {
     const { timers, journals } = this.#options;
     // Nothing is told any more.
     for (const request of this.#withheld.keys()) this.change(request);
@@ -289,7 +289,7 @@ export class SavedSessions {
     this.commit();
     journals.onFailed = () => {};
     for (const task of [this.#repair, this.#copy]) timers.set(task, Infinity);
-    journals.close(this.#all().length === 0);
+    journals.close(!isTaking && this.#all().length === 0);
   }
 
   #note(request: LockRequest, entries: Entry[]): void {

@@ -207,9 +207,14 @@ export class ClaimHost {
   #reclaim({ name, runs, ...lock }: Extract<Operation, { op: "reclaim" }>, now: number): Admission {
     // Only this thread knows the claim: the main one also counts what waiters have asked for in vain.
     const claim = unionOf(MODE_BIT[this.#files.get(name)?.claim ?? "NL"] | MODE_BIT[lock.mode]);
-    for (const run of runs) {
-      const isHeld = this.#claims.reclaim({ ...lock, resource: { name } }, run, claim, now);
-      if (isHeld) return isHeld === true ? lock.token : isHeld;
+    try {
+      for (const run of runs) {
+        const isHeld = this.#claims.reclaim({ ...lock, resource: { name } }, run, claim, now);
+        if (isHeld) return isHeld === true ? lock.token : isHeld;
+      }
+    } catch (error) {
+      if (!(error instanceof LedgerError || error instanceof LedgerBusyError)) throw error;
+      return { code: "STORE_UNAVAILABLE", message: error.message };
     }
     return "outside";
   }
@@ -347,7 +352,7 @@ export class PatientLedger implements TokenSource, Slots {
       );
     } catch (error) {
       // The slot may have an owner.
-      if (!(error instanceof LedgerError)) throw error;
+      if (!(error instanceof LedgerError || error instanceof LedgerBusyError)) throw error;
     }
   }
 

@@ -140,6 +140,8 @@ export class NfsClaims implements Arbiter {
   #unsigned = "";
   /** Number of lost claims since the last log line. */
   #lost = 0;
+  /** While a session enters the table: its places that a worker has proven, and their epochs. */
+  #proven: ReadonlyMap<string, number> | undefined;
   #closed: Promise<void> | undefined;
 
   constructor(options: NfsClaimsOptions, host: ArbiterHost) {
@@ -221,7 +223,9 @@ export class NfsClaims implements Arbiter {
     this.#send(claim, { op: "admit", name, mode, union, graceMs, tells, competes }, (answer) => {
       // Judged now too, so that a loss of the claim is noticed while the journal is written.
       const isGranted = this.#asked.has(asked) && typeof this.#judge(asked, answer) === "number";
-      if (isGranted) this.#host.beforeTelling(request, () => finish(answer));
+      const isLast = !(candidate instanceof Place) ||
+        (!candidate.orphan && request.places.every((place) => place === candidate || !place.asked));
+      if (isGranted && isLast) this.#host.beforeTelling(request, () => finish(answer));
       else finish(answer);
     });
     return "later";
@@ -277,19 +281,21 @@ export class NfsClaims implements Arbiter {
 
   prepare({ saved, run, requests }: TakenSession, done: () => void): void {
     const claims: RemoteClaim[] = [];
+    const proven = new Map<string, number>();
     let open = 1;
     const finish = () => {
       if (--open > 0) return;
+      this.#proven = proven;
       done();
+      this.#proven = undefined;
       for (const claim of claims) {
-        // Another session may be continuing its lock on the same name.
-        if (--claim.continuing === 0) claim.continued = "NL";
+        claim.continuing--;
         // What did not go on is released, and others may have asked meanwhile.
         this.#host.retry(claim.name, this.#options.clock.now());
         this.#forgetIfIdle(claim);
       }
     };
-    for (const { places, wanted: { atLeastMs = 0 } } of requests.values()) {
+    for (const [lock, { places, wanted: { atLeastMs = 0 } }] of requests) {
       for (const { name, mode, token, valueOpen } of places) {
         if (token === 0) continue;
         const claim = this.#claim(name);
@@ -303,7 +309,7 @@ export class NfsClaims implements Arbiter {
         this.#send(claim, { op: "reclaim", name, mode, graceMs, token, valueOpen, runs }, (answer) => {
           if (answer.type === "granted" && claim.epoch === epoch) {
             this.#believe(claim, answer);
-            claim.continued = unionOf(claim.continued, mode);
+            proven.set(`${lock} ${name}`, epoch);
           }
           finish();
         });
@@ -315,7 +321,7 @@ export class NfsClaims implements Arbiter {
   reclaim(place: Place): boolean {
     const claim = this.#known.get(place.resource.name);
     return claim !== undefined && (claim.given || place.mode === "NL") &&
-      covers(claim.continued, place.mode) &&
+      this.#proven?.get(`${place.request.id} ${claim.name}`) === claim.epoch &&
       this.#lasts(place, claim.provenMs);
   }
 
@@ -733,9 +739,8 @@ export class RemoteClaim implements Timed {
   /** The descriptor of its locks, while it is valid. */
   descriptor = -1;
   epoch = 0;
-  /** Number of locks of a dead daemon that are being continued, and the union of those that can be. */
+  /** Number of locks of a dead daemon that are being continued. */
   continuing = 0;
-  continued: Mode = "NL";
   /** Number of unanswered operations. */
   errands = 0;
   /** Number of admissions among them. */

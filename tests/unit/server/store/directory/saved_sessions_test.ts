@@ -16,6 +16,7 @@ import { secretOf } from "../../../../../server/store/directory/saved_sessions.t
 import { MARK_SLOTS } from "../../../../../server/store/directory/record.ts";
 import { FaultyFiles } from "../../../../support/faulty_files.ts";
 import { forgetfulFiles } from "../../../../support/forgetful_files.ts";
+import { forwarded } from "../../../../support/inline_courier.ts";
 import { friends } from "../../../../support/lock_model_parts.ts";
 import { convert, GRACE_MS, GRACED, said, waited } from "../../../../support/mark_scenario.ts";
 import {
@@ -1899,6 +1900,11 @@ Deno.test("[I-18] on NFS a lock goes on though one daemon after the other dies w
   equal(last.verified(1, "g"), token);
 });
 
+/** Renews the first lock of the session with a grace. */
+function renew(bench: StoreBench, daemon: BenchDaemon, ttlMs: number): void {
+  daemon.store.renew({ session: "g" as SessionId, request: 2, lock: 1, ttlMs }, bench.nowMs);
+}
+
 /** Lets the worker of a daemon on NFS do one thing at a time, and kills it at an answer of that type. */
 function killAt(bench: StoreBench, daemon: BenchDaemon, type: string, ask: () => void): void {
   const known = daemon.effects.length;
@@ -1936,12 +1942,10 @@ Deno.test("[I-1] on NFS a lock does not go on in the mode, or with the ttl, from
   for (const change of ["NL", "CR", "PR", "PW", "ttl"] as const) {
     using bench = new StoreBench();
     const [one, other] = [bench.daemon(SAVES.NFS), bench.daemon(SAVES.NFS)];
-    const renew = (ttlMs: number) =>
-      one.store.renew({ session: "g" as SessionId, request: 2, lock: 1, ttlMs }, bench.nowMs);
     one.grant(1, change === "ttl" ? "EX" : change, GRACED);
-    renew(1_000);
+    renew(bench, one, 1_000);
     one.work();
-    if (change === "ttl") killAt(bench, one, "renewed", () => renew(60_000));
+    if (change === "ttl") killAt(bench, one, "renewed", () => renew(bench, one, 60_000));
     else killAt(bench, one, "converted", () => convert(bench, one, 1, "EX"));
     ok(other.adopt("g"));
     equal(other.store.lockCount, 0, change);
@@ -1952,15 +1956,13 @@ Deno.test("[I-1] on NFS a lock does not go on in the mode, or with the ttl, from
 Deno.test("[I-12] on NFS a renewal during a cut counts after a death, and one for longer is refused", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(SAVES.NFS), bench.daemon(SAVES.NFS)];
-  const renew = (request: number, ttlMs: number) =>
-    one.store.renew({ session: "g" as SessionId, request, lock: 1, ttlMs }, bench.nowMs);
   one.grant(1, "EX", GRACED);
-  renew(2, 3_000);
+  renew(bench, one, 3_000);
   one.work();
   one.courier!.cutOff = true;
-  renew(3, 60_000);
+  renew(bench, one, 60_000);
   bench.pass(1_000);
-  renew(4, 3_000);
+  renew(bench, one, 3_000);
   deepEqual(one.effects.slice(-2).map((effect) => "code" in effect ? effect.code : effect.type), [
     "STORE_UNAVAILABLE",
     "renewed",
@@ -1973,16 +1975,106 @@ Deno.test("[I-12] on NFS a renewal during a cut counts after a death, and one fo
 Deno.test("[I-18] on NFS a daemon that stops in order leaves a lock as it was told last", async () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(SAVES.NFS), bench.daemon(SAVES.NFS)];
-  const renewal = { session: "g" as SessionId, request: 2, lock: 1, ttlMs: 3_000 };
   one.grant(1, "EX", GRACED);
-  one.store.renew(renewal, bench.nowMs);
-  bench.pass(2_000);
-  one.store.renew({ ...renewal, ttlMs: 60_000 }, bench.nowMs);
+  renew(bench, one, 3_000);
+  one.work();
+  renew(bench, one, 60_000);
+  bench.nowMs += 2_000;
   await one.store.close();
   one.kill();
   deepEqual(other.adopt("g")?.lost, []);
   // The clock of the second daemon is a millisecond ahead.
   equal(waited(bench, other, 1, "EX"), 999);
+});
+
+Deno.test("[I-1] on NFS a lock that was given away does not go on beside its successor", () => {
+  using bench = new StoreBench();
+  const [one, two, last] = [1, 2, 3].map(() => bench.daemon(SAVES.NFS)) as Trio;
+  one.grant(1, "EX", GRACED);
+  one.kill();
+  two.wait(1, "EX", { ...GRACED, session: "next" });
+  bench.until(() => two.holds(1, "next"), 2 * GRACE_MS);
+  two.kill();
+  last.store.adoptSession("next" as SessionId, { isProven: () => true }, () => {});
+  deepEqual(last.adopt("g")?.lost?.map(({ reason }) => reason), ["store"]);
+  ok(last.holds(1, "next"));
+});
+
+Deno.test("[I-18] on NFS a session goes on though a daemon stops while it continues it", async () => {
+  for (const steps of [1, 2]) {
+    using bench = new StoreBench();
+    const [one, two, last] = [1, 2, 3].map(() => bench.daemon(SAVES.NFS)) as Trio;
+    const token = one.grant(1, "EX", GRACED);
+    one.kill();
+    two.store.adoptSession("g" as SessionId, { isProven: () => true }, () => {});
+    for (let step = 0; step < steps; step++) {
+      two.courier?.work();
+      two.store.tick(bench.nowMs);
+    }
+    await two.store.close();
+    two.kill();
+    deepEqual(last.adopt("g")?.lost, []);
+    equal(last.verified(1, "g"), token);
+  }
+});
+
+Deno.test("on NFS a daemon outlives a ledger that fails while it continues a session", () => {
+  using bench = new StoreBench();
+  const one = bench.daemon(SAVES.NFS);
+  one.grant(1, "EX", GRACED);
+  one.kill();
+  const wrap = (calls: FileCalls): FileCalls => ({
+    ...forwarded(calls),
+    open: (path, mode) => path.endsWith("/ledger") ? -ERRNO.EIO : calls.open(path, mode),
+  });
+  const other = bench.daemon({ ...SAVES.NFS, wrap });
+  deepEqual(other.adopt("g")?.lost?.map(({ reason }) => reason), ["store"]);
+  ok(waited(bench, bench.daemon(SAVES.NFS), 1, "EX") >= GRACE_MS);
+});
+
+Deno.test("[I-6] on NFS renewals that wait for the journal keep their lock, and their order", () => {
+  using bench = new StoreBench();
+  const daemon = bench.daemon(SAVES.NFS);
+  daemon.grant(1, "EX", GRACED);
+  renew(bench, daemon, 2_000);
+  bench.pass(1_500);
+  daemon.courier!.cutOff = true;
+  renew(bench, daemon, 60_000);
+  bench.pass(600);
+  renew(bench, daemon, 1_000);
+  daemon.courier!.cutOff = false;
+  equal(waited(bench, daemon, 1, "EX"), 1_000);
+});
+
+Deno.test("[I-18] on NFS a wait for several names goes on, though one was just free when its daemon died", () => {
+  for (let steps = 0; steps < 8; steps++) {
+    using bench = new StoreBench();
+    const [one, other] = [bench.daemon(SAVES.NFS), bench.daemon(SAVES.NFS)];
+    other.grant(1, "EX", GRACED);
+    one.acquireAll(1, ["a", "x"], Infinity, GRACED);
+    for (let step = 0; step < steps; step++) {
+      one.store.tick(bench.nowMs += 100);
+      one.store.commit();
+      one.courier?.work();
+    }
+    one.kill();
+    other.adopt();
+    deepEqual(other.store.holdingsOf("s" as SessionId).waiting, [1]);
+  }
+});
+
+Deno.test("[P-24] on NFS an EX lock keeps its token when an NL lock is granted before its other names", () => {
+  using bench = new StoreBench();
+  const [one, other] = [bench.daemon(SAVES.NFS), bench.daemon(SAVES.NFS)];
+  // So it has to ask for a third name.
+  other.grant(1, "EX", { name: "y" });
+  one.courier!.cutOff = true;
+  one.acquireAll(1, ["x", "y", "z"], 0, { take: 2 });
+  one.courier!.cutOff = false;
+  one.grant(2, "NL");
+  const token = one.verified(1);
+  one.release(1);
+  ok(token !== undefined && one.grant(3, "CR") > token);
 });
 
 for (const way of ["leave", "come to"]) {
