@@ -464,7 +464,7 @@ const NEEDED = ["ledger", "roster", "secret", ""].map((name) => `${PRIVATE_DIREC
 function tryOwners(calls: ExaminationCalls, directory: string): Finding[] {
   const own = Deno.statSync(directory);
   const lockFiles = calls.list(directory).take(FILES_MAX).filter((name) => name.endsWith(".lck"));
-  const paths = [...NEEDED, ...journalsIn(directory), ...lockFiles];
+  const paths = [...NEEDED, `${PRIVATE_DIRECTORY}/${ENDED}`, ...journalsIn(directory), ...lockFiles];
   const closed = paths.filter((path) => {
     const fd = calls.open(`${directory}/${path}`, "existing");
     if (fd >= 0) calls.close(fd);

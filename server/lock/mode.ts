@@ -46,6 +46,11 @@ export function covers(held: Mode, wanted: Mode): boolean {
   return (CONFLICTS[wanted] & ~CONFLICTS[held]) === 0;
 }
 
+/** Whether `mode` covers a mode of the set. */
+export function coversAny(mode: Mode, set: number): boolean {
+  return MODES.some((other) => (set & MODE_BIT[other]) !== 0 && covers(mode, other));
+}
+
 /** Whether each mode of a set conflicts with a mode of another set. */
 export function allConflict(modes: number, others: number): boolean {
   return MODES.every((mode) => (modes & MODE_BIT[mode]) === 0 || (CONFLICTS[mode] & others) !== 0);

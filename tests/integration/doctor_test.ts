@@ -242,6 +242,17 @@ Deno.test("root finds the files that are closed to the group for which it has ma
   deepEqual(await troublesOfNobody(path), []);
 });
 
+Deno.test("a folder for ended runs that belongs to root is found", async () => {
+  if (Deno.uid() !== 0) return console.log("not tried: only root can give files away");
+  using directory = temporaryDirectory();
+  const { path } = directory;
+  Deno.chownSync(path, NOBODY, NOBODY);
+  await (await startDaemon(path))[Symbol.asyncDispose]();
+  Deno.chownSync(`${path}/.distrilock/ended`, 0, 0);
+  match((await mend(path, "owners")).text, /^1 files .* \.distrilock\/ended/);
+  deepEqual(await troublesOfNobody(path), []);
+});
+
 for (const folder of [".distrilock", ".distrilock/ended"]) {
   Deno.test(`a daemon refuses a directory whose ${folder} is a link, and leaves its target alone`, async () => {
     using directory = temporaryDirectory();

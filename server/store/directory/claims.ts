@@ -28,7 +28,7 @@ import type { Clock } from "../../base/clock.ts";
 import { Deadlines, type Task, Timers } from "../../base/deadlines.ts";
 import type { Admission, Candidate, Claims } from "../../lock/claims.ts";
 import type { SetValue } from "../../lock/commands.ts";
-import { compatible, covers } from "../../lock/mode.ts";
+import { compatible, covers, coversAny, MODE_BIT } from "../../lock/mode.ts";
 import { isBelow } from "../../lock/paths.ts";
 import type { LockRequest } from "../../lock/request.ts";
 import { GraceMarks, hasMarks, type Runs, type Slots } from "./grace_marks.ts";
@@ -182,7 +182,8 @@ export class LocalClaims implements Claims {
       // Marks of other daemons must be checked at every grant.
       if (file.record && file.marks.isBesideOthers(this.#head)) file.record = undefined;
       this.#noteHolder(file, now);
-      if (file.created) this.#files.cannotMake = undefined;
+      if (file.isNew) this.#files.cannotMake = undefined;
+      file.isNew = false;
       return token;
     } catch (error) {
       if (error instanceof LedgerBusyError) {
@@ -375,7 +376,7 @@ export class LocalClaims implements Claims {
     // Others find out at once by a try. But thousands of these would each take and release many claims.
     if (!request?.hasWaited || request.wanted.names.length === 1) return false;
     const file = this.#files.get(name);
-    return file !== undefined && file.heapIndex !== -1 && covers(mode, file.awaitedMode);
+    return file !== undefined && file.heapIndex !== -1 && coversAny(mode, file.refusedModes);
   }
 
   value(name: string): ValueBlock | undefined {
@@ -479,7 +480,7 @@ export class LocalClaims implements Claims {
     if (!file) return;
     if (!file.awaiting) file.backoffMs = RETRY_MS_MIN;
     this.beginAwaiting(name, mode, now);
-    if (file.heapIndex === -1 || covers(file.awaitedMode, mode)) file.awaitedMode = mode;
+    file.refusedModes = MODE_BIT[mode] | (file.heapIndex === -1 ? 0 : file.refusedModes);
     if (file.heapIndex !== -1) return;
     file.dueMs = Math.max(now + file.backoffMs * (0.5 + Math.random() / 2), file.leaveUntilMs);
     file.backoffMs = Math.min(file.backoffMs * 1.5, RETRY_MS_MAX);
@@ -572,7 +573,7 @@ export class LocalClaims implements Claims {
   }
 
   #fail(file: LockFile, before: Mode, message: string): Fault {
-    if (file.created) this.#files.cannotMake = "is there room?";
+    if (file.isNew) this.#files.cannotMake = "is there room?";
     if (this.#marks.weaken(file, before) && file.claim !== before) file.move(before);
     return { code: "STORE_UNAVAILABLE", message };
   }

@@ -201,7 +201,7 @@ export class LockFiles {
       }
       if (fd === -ERRNO.EEXIST) continue;
       this.#note(file.path, -fd);
-      if (file.created) this.cannotMake = errnoText(-fd);
+      if (file.created || (keepFiles && !this.#forbidden.has(file.path))) this.cannotMake = errnoText(-fd);
       return unavailable(`Cannot open ${file.path}: ${errnoText(-fd)}`);
     }
     return unavailable(`Cannot open ${file.path}: it is made and removed all the time`);
@@ -283,6 +283,7 @@ export class LockFiles {
     const result = this.#options.calls.status(fd, status);
     if (result >= 0 && status.regular) {
       file.fd = fd;
+      file.isNew = status.size === 0;
       return undefined;
     }
     this.#options.calls.close(fd);
@@ -378,8 +379,10 @@ export class LockFile implements Timed {
   idleMs: number;
   /** Whether a request waits for a lock of other processes. */
   awaiting = false;
-  /** The weakest mode that was refused since the last try was scheduled. */
-  awaitedMode: Mode = "EX";
+  /** The set of modes that were refused since the last try was scheduled. */
+  refusedModes = 0;
+  /** Whether it was empty when it was opened, and no lock was granted since. */
+  isNew = false;
   /**
    * The mode for which another daemon waits, after this daemon's turn is over: the other gets the file when
    * the present holders have released it. NL: none.

@@ -29,7 +29,7 @@ import { Heap, type Timed } from "../../../base/deadlines.ts";
 import type { Log } from "../../../base/log.ts";
 import type { Admission, Candidate } from "../../../lock/claims.ts";
 import type { SetValue } from "../../../lock/commands.ts";
-import { compatible, covers, MODE_BIT, union as unionOfSet } from "../../../lock/mode.ts";
+import { compatible, covers, coversAny, MODE_BIT, union as unionOfSet } from "../../../lock/mode.ts";
 import { type LockRequest, Place } from "../../../lock/request.ts";
 import {
   type Arbiter,
@@ -64,6 +64,8 @@ const ROUNDS_A_BEAT = 5;
 /** The pause after a failed attempt is random: up to so many times its duration, and so many milliseconds. */
 const PAUSE_ATTEMPTS = 4;
 const PAUSE_MS_MAX = 1_000;
+/** How long a file that failed is told of, in milliseconds. */
+const TROUBLE_MS = 60_000;
 /** The lane that writes the roster and the journal. */
 const COMMON_LANE = 0;
 
@@ -138,6 +140,8 @@ export class NfsClaims implements Arbiter {
   #isSigning = false;
   /** Why the last update of the roster failed. */
   #unsigned = "";
+  /** When a lock was last refused for an error of a file. */
+  #failedMs = -Infinity;
   /** Number of lost claims since the last log line. */
   #lost = 0;
   /** While a session enters the table: its places that a worker has proven, and their epochs. */
@@ -155,6 +159,11 @@ export class NfsClaims implements Arbiter {
 
   get available(): boolean {
     return !this.#lanes.silent;
+  }
+
+  get trouble(): string | undefined {
+    if (this.#options.clock.now() >= this.#failedMs + TROUBLE_MS) return undefined;
+    return "a lock was refused in the last minute, as its file could not be used: run distrilock doctor";
   }
 
   get nextDueMs(): number {
@@ -214,6 +223,7 @@ export class NfsClaims implements Arbiter {
     const finish = (answer: Answer) => {
       const then = this.#options.clock.now();
       claim.admissions--;
+      if (answer.type === "refused") this.#failedMs = then;
       if (answer.type === "outside") attempt?.refused.push(claim);
       if (this.#asked.delete(asked)) this.#host.admitted(candidate, this.#judge(asked, answer), then);
       if (attempt && --attempt.open === 0) this.#endAttempt(attempt, then);
@@ -423,7 +433,7 @@ export class NfsClaims implements Arbiter {
   keptOut({ resource: { name }, mode, request }: Candidate): boolean {
     const claim = this.#known.get(name);
     if (claim === undefined) return false;
-    if (claim.heapIndex !== -1 && covers(mode, claim.awaitedMode)) return true;
+    if (claim.heapIndex !== -1 && coversAny(mode, claim.refusedModes)) return true;
     // The table would take a waiter for one name for blocked by another host, and poll for it.
     if (request.wanted.names.length === 1) return false;
     if (this.#attempts.has(request)) return request.state === "waiting";
@@ -435,7 +445,7 @@ export class NfsClaims implements Arbiter {
     const claim = this.#claim(name);
     if (!claim.awaiting) claim.backoffMs = NFS_RETRY_MS_MIN;
     claim.awaiting = true;
-    if (claim.heapIndex === -1 || covers(claim.awaitedMode, mode)) claim.awaitedMode = mode;
+    claim.refusedModes = MODE_BIT[mode] | (claim.heapIndex === -1 ? 0 : claim.refusedModes);
     this.#retrySoon(claim, now);
     if (now < claim.noteDueMs) return;
     claim.noteDueMs = now + NFS_TURNS.noteRenewMs;
@@ -757,8 +767,8 @@ export class RemoteClaim implements Timed {
   unnoted = false;
   /** Whether a request waits for a lock of others. */
   awaiting = false;
-  /** The mode for which it waits, while it is among the retries. */
-  awaitedMode: Mode = "NL";
+  /** The set of modes that were refused since the last try was scheduled. */
+  refusedModes = 0;
   /** When the wait note is to be renewed: monotonic milliseconds. */
   noteDueMs = -Infinity;
   backoffMs = 0;

@@ -198,6 +198,27 @@ Deno.test("where no space is left for a new name, idle files make room at once",
   }
 });
 
+for (const options of [{}, { keepFiles: true }, { over: "nfs" }] as const) {
+  Deno.test(`a full disk is told of, though old names are granted (${JSON.stringify(options)})`, () => {
+    for (const kind of ["open", "write"] as const) {
+      using bench = new StoreBench();
+      const daemon = bench.daemon(options);
+      daemon.grant(1, "CR");
+      equal(daemon.store.trouble, undefined);
+      // By default the first call finds that there is no such file.
+      const from = kind === "open" && Object.keys(options).length === 0 ? 2 : 1;
+      daemon.calls.fail({ kind, from, times: Infinity, errno: ERRNO.ENOSPC });
+      equal(daemon.refusal(2, "EX", { name: "new" }), "STORE_UNAVAILABLE");
+      daemon.calls.heal();
+      daemon.grant(3, "CR");
+      match(daemon.store.trouble ?? "", /was refused.* its file could not be/, kind);
+      daemon.grant(4, "EX", { name: "new" });
+      bench.nowMs += 60_000;
+      equal(daemon.store.trouble, undefined);
+    }
+  });
+}
+
 Deno.test("a file that may not be opened is told of until it may", () => {
   using bench = new StoreBench();
   const daemon = bench.daemon();

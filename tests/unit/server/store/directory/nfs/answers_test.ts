@@ -2,6 +2,8 @@
 // answered, and when.
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { AnswerBench as Bench, BELIEF, SESSION } from "../../../../../support/answer_bench.ts";
+import { StoreBench } from "../../../../../support/store_bench.ts";
+import { MODES } from "../../../../../../client/protocol/modes.ts";
 import { NFS_RETRY_MS_MAX } from "../../../../../../server/store/directory/claims.ts";
 import { silenceMsMax } from "../../../../../../server/store/directory/nfs/belief.ts";
 
@@ -293,4 +295,23 @@ Deno.test("two waiters do not ask in turn when the one before them, in a stronge
     bench.tick();
   }
   ok(asked <= 4, `${asked} asked before the first retry`);
+});
+
+Deno.test("a waiter for several names pauses between its tries, whichever mode has waited before it", () => {
+  const modes = MODES.filter((mode) => mode !== "NL");
+  for (const [before, mode] of modes.flatMap((one) => modes.map((other) => [one, other] as const))) {
+    using bench = new StoreBench();
+    const daemon = bench.daemon({ over: "nfs" });
+    bench.daemon({ over: "nfs" }).grant(1, "EX");
+    daemon.wait(1, before, { session: SESSION });
+    daemon.store.cancel(SESSION, 2, 1, bench.nowMs);
+    daemon.store.acquire(
+      { session: SESSION, request: 3, names: ["x", "y"], mode, waitMs: Infinity },
+      bench.nowMs,
+    );
+    for (let round = 0; daemon.courier?.work(); round++) {
+      ok(round < 10, `${mode} after ${before}`);
+      daemon.store.tick(bench.nowMs);
+    }
+  }
 });
