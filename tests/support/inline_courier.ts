@@ -21,6 +21,8 @@ export interface InlineCourierOptions {
   readonly bootMs: () => number;
   readonly wallMs: () => number;
   readonly limits: { readonly lockFilesMax: number; readonly idleFilesMax: number };
+  /** The number of workers. Default: 1. */
+  readonly lanes?: number | undefined;
   /** Looks at a directory anew, which only NFS needs. */
   readonly lookAt?: ((path: string) => void) | undefined;
 }
@@ -77,29 +79,30 @@ function runOfNext(directory: string): number {
 
 /** Performs operations when it is told to. */
 export class InlineCourier implements Courier {
-  readonly lanes = 1;
+  readonly lanes: number;
   onReply: (lane: number, reply: Reply) => void = () => {};
   /** Nothing is performed, as if the file server were away. */
   cutOff = false;
   /** What was performed, in order. */
   readonly performed: Operation[] = [];
-  readonly #host: ClaimHost;
-  #waiting: Errand[] = [];
+  readonly #hosts: readonly ClaimHost[];
+  #waiting: (Errand & { readonly lane: number })[] = [];
 
-  constructor({ calls, directory, bootMs, wallMs, limits, lookAt }: InlineCourierOptions) {
-    const direct = directCalls(calls, { bootMs, lookAt });
-    this.#host = new ClaimHost({
-      calls: direct,
+  constructor({ calls, directory, bootMs, wallMs, limits, lookAt, lanes = 1 }: InlineCourierOptions) {
+    const common = {
+      calls: directCalls(calls, { bootMs, lookAt }),
       directory,
-      lane: 0,
       run: runOfNext(directory),
       wallMs,
       limits,
-    });
+    };
+    this.lanes = lanes;
+    this.#hosts = Array.from({ length: lanes }, (_, lane) => new ClaimHost({ ...common, lane }));
   }
 
-  send(_lane: number, errand: Errand): void {
-    this.#waiting.push(errand);
+  send(lane: number, errand: Errand): void {
+    // Heartbeats have no worker of their own here.
+    this.#waiting.push({ ...errand, lane: lane % this.lanes });
     if (errand.operation.op === "close") this.work();
   }
 
@@ -111,11 +114,19 @@ export class InlineCourier implements Courier {
   /** Performs what was sent, or the first `most` of it. Answers whether that was anything. */
   work(most = Infinity): boolean {
     if (!this.isAsked) return false;
-    for (const { id, operation } of this.#waiting.splice(0, most)) {
-      this.performed.push(operation);
-      this.onReply(0, { id, answer: this.#host.perform(operation) });
-    }
+    for (const errand of this.#waiting.splice(0, most)) this.#perform(errand.lane, errand);
     return true;
+  }
+
+  /** Performs the next operation of one worker, which so passes the others. */
+  step(lane: number): void {
+    const index = this.#waiting.findIndex((errand) => errand.lane === lane);
+    if (index >= 0) this.#perform(lane, this.#waiting.splice(index, 1)[0]!);
+  }
+
+  #perform(lane: number, { id, operation }: Errand): void {
+    this.performed.push(operation);
+    this.onReply(lane, { id, answer: this.#hosts[lane]!.perform(operation) });
   }
 
   end(): void {

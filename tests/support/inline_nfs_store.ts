@@ -24,6 +24,7 @@ export interface InlineNfsStoreOptions extends Omit<DirectoryStoreOptions, "arbi
     readonly idleFilesMax: number;
   };
   readonly leaseMs: number;
+  readonly lanes?: number | undefined;
   readonly saving?: LocalStoreOptions["saving"];
   /** What an operator is told. */
   readonly reports?: string[];
@@ -39,11 +40,19 @@ export function inlineNfsStore(options: InlineNfsStoreOptions): {
   readonly store: DirectoryStore;
   readonly courier: InlineCourier;
 } {
-  const { calls, directory, clock, limits, leaseMs, reports = [], lookAt, daemon } = options;
+  const { calls, directory, clock, limits, leaseMs, reports = [], lookAt, lanes, daemon } = options;
   // No two hosts were started at the same time.
   const upMs = HOST_APART_MS * hosts++;
   const bootMs = () => upMs + clock.now();
-  const courier = new InlineCourier({ calls, directory, limits, bootMs, wallMs: clock.wallMs, lookAt });
+  const courier = new InlineCourier({
+    calls,
+    directory,
+    limits,
+    bootMs,
+    wallMs: clock.wallMs,
+    lookAt,
+    lanes,
+  });
   const belief = beliefOf(leaseMs);
   const entry = { text: () => JSON.stringify({ daemon }), onTexts: () => {} };
   const log = operatorLog(reports);

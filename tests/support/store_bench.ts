@@ -33,6 +33,8 @@ export interface BenchOptions {
    * thread.
    */
   readonly over?: "local" | "nfs";
+  /** The number of workers over NFS. Default: 1. */
+  readonly lanes?: number;
   /** Stands between the daemon and the C library. */
   readonly wrap?: (calls: FileCalls) => FileCalls;
 }
@@ -174,8 +176,8 @@ export class BenchDaemon {
       return;
     }
     const lookAt = (path: string) => void (mounts && libc.close(libc.openForReading(path)));
-    const leaseMs = BENCH_LEASE_MS;
-    const made = inlineNfsStore({ ...common, calls, leaseMs, saving, reports: this.reports, lookAt });
+    const [leaseMs, lanes] = [BENCH_LEASE_MS, options.lanes];
+    const made = inlineNfsStore({ ...common, calls, leaseMs, lanes, saving, reports: this.reports, lookAt });
     this.courier = made.courier;
     this.store = made.store;
   }

@@ -45,11 +45,13 @@ const directory = exportedDirectory();
 await using one = await startOn("a", directory);
 await using other = await startOn("b", directory);
 await using a = await connect(one.url);
+await using graced = await connect(one.url, { grace: 5_000 });
 await using b = await connect(other.url);
 await Promise.all(Array.from({ length: NAMES }, (_, index) => pairs(a, `warm-${index}`, 3)));
 await pairs(a, "alone", 3);
 console.log(markdownTable(["load", "pairs/s", "ms a pair", "calls of host A a pair"], [
   await counted("one client, one name", PAIRS, () => pairs(a, "alone", PAIRS)),
+  await counted("the same with a grace", PAIRS, () => pairs(graced, "alone", PAIRS)),
   await counted(`one client, ${NAMES} names at a time`, 2 * PAIRS, async () => {
     const each = 2 * PAIRS / NAMES;
     await Promise.all(Array.from({ length: NAMES }, (_, index) => pairs(a, `warm-${index}`, each)));
