@@ -576,7 +576,8 @@ class Lock:
         """Makes sure that a lock that was just granted is held, within the wait that ends at `until`."""
 
         def answer(request: _Request) -> None:
-            request.result(-1 if until == math.inf else max(until + ANSWER_SECONDS - _now(), ANSWER_SECONDS / 2))
+            left = max(until + ANSWER_SECONDS - _now(), ANSWER_SECONDS / 2)
+            request.result(-1 if left == math.inf else left)
 
         try:
             if self._proof is not None:

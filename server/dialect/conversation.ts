@@ -47,7 +47,10 @@ export interface Wire {
   countFor?(account: string): Fault | undefined;
   /** Sends one frame. Does nothing once the connection is closing. */
   send(frame: string): void;
-  /** Does work in the peer's share of the time, when it has read enough. Resolves when that is done. */
+  /**
+   * Does work in the peer's share of the time, when it has read enough. Resolves when that is done. On TCP
+   * never within the call: text lines rely on that.
+   */
   answer(work: () => void): Promise<void>;
   /** Sends what is queued, then closes. `ended` is called in any case. */
   close(code: CloseCode): void;

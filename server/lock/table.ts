@@ -678,7 +678,8 @@ export class LockTable {
     request.sinceMs = now;
     for (const place of request.places) {
       const passed = place.mode === "NL" && place.resource.holdersIn(MODE_BIT.EX).next().value;
-      // NL shares the token of an EX that waits for other names. Else that would get the one of the next CR.
+      // This NL passes an EX that has its token, but waits for other names. A newer token here would raise
+      // that of the EX to one that the next CR shares. So NL takes the token of the EX.
       if (passed && passed.request.state === "admitting" && !passed.asked) place.token = passed.token;
       place.token = place.resource.newestToken(place.token);
       place.value = this.#claims.value(place.resource.name);

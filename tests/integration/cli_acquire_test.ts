@@ -362,5 +362,6 @@ for (const [blocker, code] of [["another client", 0], ["its own earlier session"
       await new Promise((resolve) => setTimeout(resolve, 6_000));
       waiting.kill("SIGCONT");
       equal((await within("the end", waiting.status)).code, code);
+      equal(waiting.errors.includes("this command's earlier session"), code !== 0, waiting.errors);
     }));
 }

@@ -12,7 +12,7 @@
 #   nfs-mount a|b [OPTIONS [NAME]]   mount the export anew, by these options, as a host of that name
 # Settings: GUEST_LEASE=10 (seconds; the least that Linux takes)  GUEST_DELAY= (netem, each way, as in 500us)  GUEST_V3= (1: NFSv3 too)
 #   GUEST_TIMEOUT=300 (seconds)  GUEST_LOG=FILE (kernel log)
-# Debian packages: user-mode-linux nfs-kernel-server iproute2 e2fsprogs; gcc as well where the processor has AMX.
+# Debian packages: user-mode-linux nfs-kernel-server iproute2 e2fsprogs faketime; gcc as well where the processor has AMX.
 set -u
 self=$(readlink -f "$0")
 here=$(dirname "$self")

@@ -110,4 +110,6 @@ Deno.test("PatientLedger waits for the transactions of other hosts, but only onc
   busyTries = 200;
   throws(() => base(ledger), LedgerBusyError);
   ledger.close();
+  busyTries = Infinity;
+  ledger.whileFree(1, () => ok(false, "a slot is not known to be free while the ledger is busy"));
 });

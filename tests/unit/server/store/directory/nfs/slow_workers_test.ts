@@ -136,6 +136,8 @@ class Run implements Disposable {
       if (!kept || !lock) return;
       equal(kept.token, [...lock.tokens.values()][0], "a lock goes on with its token");
       ok(covers(kept.mode, lock.mode), "a lock goes on in its mode");
+      const endsMs = (kept.expires ?? Infinity) - this.#bench.wallOffsetMs;
+      ok(endsMs + MARGIN_MS >= lock.untilMs, "a lock goes on for its ttl");
       this.continued++;
     });
   }
