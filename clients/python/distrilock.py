@@ -201,7 +201,7 @@ class Client:
             servers = settings.get("DISTRILOCK_SERVER", f"distrilock://127.0.0.1:{PORT}")
             ca_file = ca_file or settings.get("DISTRILOCK_CA_FILE")
             if access_key is None and "DISTRILOCK_ACCESS_KEY_FILE" in settings:
-                access_key = functools.partial(_read, settings["DISTRILOCK_ACCESS_KEY_FILE"])
+                access_key = _reader(_read, settings["DISTRILOCK_ACCESS_KEY_FILE"])
         servers = servers.split(",") if isinstance(servers, str) else servers
         self._servers = [_address(server) for server in servers]
         if not self._servers:
@@ -209,7 +209,8 @@ class Client:
         self._name = _shown(getpass.getuser) if name is None else name
         self._host = _shown(socket.gethostname) if host is None else host
         self._grace = None if grace is None else _seconds("grace", grace)
-        self._access_key, self._ca_file = access_key, ca_file
+        self._access_key = access_key
+        self._tls = _reader(_trusting, ca_file) if ca_file else ssl.create_default_context
         self._connect_timeout = _seconds("connect_timeout", connect_timeout)
         self._is_closed = False
         self._sessions: Set[_Session] = set()
@@ -1146,10 +1147,12 @@ class _Session:
                 attempt.give_up()
 
     def refusal(self) -> Optional[str]:
-        """Returns why a server refused to go on with the session, if one did. Any thread may ask."""
+        """Returns why the session could not go on, unless servers were only away. Any thread may ask."""
         failures = list(self.failures.items())
-        refusals = [f"{server.geturl()}: {error}" for server, error in failures if isinstance(error, LockError)]
-        return refusals[-1] if refusals else None
+        telling = [one for one in failures if isinstance(one[1], LockError)] or [
+            one for one in failures if not isinstance(one[1], (ConnectionError, TimeoutError, socket.timeout))
+        ]
+        return next((f"{server.geturl()}: {error}" for server, error in reversed(telling)), None)
 
     def _is_final(self, address: SplitResult, error: Exception, is_recorded: bool) -> bool:
         """Notes why a server could not be reached. Tells whether it is in vain to go on."""
@@ -1323,7 +1326,7 @@ class _Attempt(threading.Thread):
             if not isinstance(key, (str, type(None))):
                 raise TypeError(f"Cannot use an access_key of type {type(key).__name__}: want a str")
             self.key = key and key.strip()
-            self.connection = _dial(self.address, self.timeout, client._ca_file)
+            self.connection = _dial(self.address, self.timeout, client._tls)
             self.connection.setblocking(False)
         except Exception as error:
             self.error = error
@@ -1419,15 +1422,42 @@ def _give_back(taken: List[Lock]) -> None:
             lock._give_back(lock._session.patience())
 
 
-def _dial(address: SplitResult, timeout: float, ca_file: Optional[str]) -> socket.socket:
+def _reader(read: Callable[[str], Any], path: str) -> Callable[[], Any]:
+    """
+    Returns a function that reads a file again, since it may have been replaced. What was read last stands in
+    for a pipe, and for a file that the program has removed or may no longer open.
+    """
+    path, last = os.path.abspath(path), None
+
+    def again() -> Any:
+        nonlocal last
+        try:
+            if last is None or os.path.isfile(path):
+                last = read(path)
+        except OSError:
+            if last is None:
+                raise
+        return last
+
+    # Now, or two attempts to connect might share a pipe. They report an error.
+    with contextlib.suppress(OSError, ValueError):
+        again()
+    return again
+
+
+def _trusting(ca_file: str) -> ssl.SSLContext:
     try:
-        context = ssl.create_default_context(cafile=ca_file) if address.scheme == "distrilocks" else None
-    except FileNotFoundError as error:
+        context = ssl.create_default_context(cafile=ca_file)
+    except (FileNotFoundError, PermissionError) as error:
         error.filename = ca_file
         raise
-    if context is not None and ca_file is not None:
-        # Python 3.13 wants extensions that an authority made by a plain `openssl req -x509` has not.
-        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    # Python 3.13 wants extensions that an authority made by a plain `openssl req -x509` has not.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    return context
+
+
+def _dial(address: SplitResult, timeout: float, tls: Callable[[], ssl.SSLContext]) -> socket.socket:
+    context = tls() if address.scheme == "distrilocks" else None
     places = socket.getaddrinfo(address.hostname, address.port or PORT, 0, socket.SOCK_STREAM)
     until = _now() + timeout
     for index, (family, kind, protocol, _, place) in enumerate(places):

@@ -424,6 +424,42 @@ class ClientTest(unittest.TestCase):
                 lock.check()
                 self.assertEqual(self.client.who("a/1")["heldCount"], 0)
 
+    def test_lock_goes_on_though_the_files_of_key_and_authority_are_out_of_reach(self) -> None:
+        self.addCleanup(os.chdir, os.getcwd())
+        texts = {"ACCESS_KEY_FILE": os.environ["TEST_ACCESS_KEY"], "CA_FILE": distrilock._read(CA) if CA else ""}
+        for how in ("chdir", "removed", "closed", "pipe"):
+            os.chdir(os.environ["TEST_DIRECTORY"])
+            with self.subTest(how), contextlib.ExitStack() as stack:
+                stack.enter_context(mock.patch.dict(os.environ, DISTRILOCK_SERVER=GUARDED))
+                for name, text in texts.items():
+                    ends = os.pipe() if how == "pipe" else None
+                    with open(ends[1] if ends else name, "w") as file:
+                        file.write(text)
+                    if ends:
+                        stack.callback(os.close, ends[0])
+                    os.environ[f"DISTRILOCK_{name}"] = f"/dev/fd/{ends[0]}" if ends else name
+                client = stack.enter_context(distrilock.connect(grace=5))
+                lock = client.acquire(f"a/{how}")
+                if how == "chdir":
+                    os.chdir("/")
+                if how == "closed":
+                    for opener in ("builtins.open", "ssl.create_default_context"):
+                        stack.enter_context(mock.patch(opener, side_effect=PermissionError))
+                for name in texts if how == "removed" else ():
+                    os.remove(name)
+                client._session()._socket.shutdown(socket.SHUT_RDWR)
+                client.acquire("a/after", wait=PATIENCE)
+                lock.check()
+
+    def test_loss_names_the_error_of_the_function_for_the_access_key(self) -> None:
+        key = mock.Mock(return_value=None)
+        with distrilock.connect(SERVERS[0], access_key=key, grace=3) as client:
+            lock = client.acquire("keyless")
+            key.side_effect = RuntimeError("the vault is sealed")
+            client._session()._socket.shutdown(socket.SHUT_RDWR)
+            lock.lost.wait(PATIENCE)
+            self.assertRaisesRegex(distrilock.LockLost, "the vault is sealed", lock.check)
+
     def test_settings_file_names_the_server_and_a_wrong_line_is_refused(self) -> None:
         home = os.path.join(os.environ["TEST_DIRECTORY"], "home")
         path = os.path.join(home, ".config", "distrilock", "client.env")

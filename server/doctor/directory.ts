@@ -493,9 +493,10 @@ function journalsIn(directory: string): string[] {
  */
 function isOpenTo(directory: Deno.FileInfo, path: string, { asOwner = true } = {}): boolean {
   try {
-    const { uid, gid, mode } = Deno.statSync(path);
-    const isOfGroup = gid === directory.gid && ((mode ?? 0) & 0o060) === 0o060;
-    return (asOwner && uid !== 0 && uid === directory.uid) || isOfGroup || ((mode ?? 0) & 0o006) === 0o006;
+    const { uid, gid, mode, isDirectory } = Deno.statSync(path);
+    const allows = (bits: number) => (~(mode ?? 0) & bits & (isDirectory ? 0o777 : 0o666)) === 0;
+    if (asOwner && uid !== 0 && uid === directory.uid) return allows(0o700);
+    return (gid === directory.gid && allows(0o070)) || allows(0o007);
   } catch (error) {
     // The file was removed meanwhile.
     if (error instanceof Deno.errors.NotFound) return asOwner;
@@ -539,11 +540,11 @@ function judgeOwners(
   const give = isOutsider
     ? admit
     : isForGroup
-    ? `chgrp -R ${gid ?? 0} ${tree} && chmod -R g+rwX ${tree}`
-    : `chown -R ${uid ?? 0}:${gid ?? 0} ${tree}`;
+    ? `chgrp -R ${gid ?? 0} ${tree} && chmod -R ug+rwX ${tree}`
+    : `chown -R ${uid ?? 0}:${gid ?? 0} ${tree} && chmod -R u+rwX ${tree}`;
   const [first] = closed;
   const forbidden = first === undefined ? undefined : owners[NEEDED.includes(first) ? "fail" : "warn"](
-    `${closed.length} files cannot be opened by whom the directory is for, as ${first}: made by root, or another user`,
+    `${closed.length} files cannot be opened by whom the directory is for, as ${first}: their owner or their mode is wrong`,
     forAll ?? give,
   );
   return [

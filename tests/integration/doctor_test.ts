@@ -242,6 +242,23 @@ Deno.test("root finds the files that are closed to the group for which it has ma
   deepEqual(await troublesOfNobody(path), []);
 });
 
+Deno.test("root finds files and folders that a chmod has closed to the user or group of the directory", async () => {
+  if (Deno.uid() !== 0) return console.log("not tried: only root can give files away");
+  const closings = [[".distrilock", 0o660], [".distrilock", 0o550], [".distrilock/ledger", 0o440]] as const;
+  for (const [uid, open] of [[NOBODY, 0o700], [0, 0o2770]] as const) {
+    using directory = temporaryDirectory();
+    const { path } = directory;
+    Deno.chownSync(path, uid, NOBODY);
+    Deno.chmodSync(path, open);
+    await (await startDaemon(path))[Symbol.asyncDispose]();
+    for (const [file, mode] of closings) {
+      Deno.chmodSync(`${path}/${file}`, mode & open);
+      equal((await mend(path, "owners")).verdict, "fail", file);
+    }
+    deepEqual(await troublesOfNobody(path), []);
+  }
+});
+
 Deno.test("a folder for ended runs that belongs to root is found", async () => {
   if (Deno.uid() !== 0) return console.log("not tried: only root can give files away");
   using directory = temporaryDirectory();

@@ -311,7 +311,7 @@ export class DirectoryStore extends LockTable implements Store {
   }
 
   get trouble(): string | undefined {
-    return this.#arbiter.trouble;
+    return this.#arbiter.trouble ?? this.#saved?.trouble;
   }
 
   get nextDueMs(): number {

@@ -121,6 +121,12 @@ export class SavedSessions {
     this.#write(() => options.journals.replace([]));
   }
 
+  /** Says so while the journal cannot be written. */
+  get trouble(): string | undefined {
+    if (this.#repair.dueMs === Infinity) return undefined;
+    return "the journal cannot be written, so a restart would end new locks: see store.sessions_unsaved in the log";
+  }
+
   /** Adds a session, if it has a grace. */
   open(
     id: SessionId,

@@ -2110,6 +2110,19 @@ Deno.test("[I-18] on NFS a quiet daemon writes its journal once there is room, a
   equal(other.verified(1, "g"), token);
 });
 
+onEach("a journal that cannot be written is told of until it can", (saves) => {
+  using bench = new StoreBench();
+  const daemon = bench.daemon(saves);
+  daemon.grant(1, "EX", GRACED);
+  daemon.calls.fail({ kind: "write", times: Infinity, errno: ERRNO.ENOSPC });
+  daemon.wait(2, "EX", GRACED);
+  bench.pass(2_000);
+  ok(daemon.store.trouble?.includes("journal"));
+  daemon.calls.heal();
+  bench.pass(1_000);
+  equal(daemon.store.trouble, undefined);
+});
+
 Deno.test("a session that is being resumed on NFS is not resumed a second time meanwhile", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(SAVES.NFS), bench.daemon(SAVES.NFS)];
