@@ -209,11 +209,11 @@ function isThere(path: string): boolean {
 
 /**
  * Reads a file, and returns a function that reads it again, since it may have been replaced. A pipe, as of
- * the shell's `<(…)`, can be read only once.
+ * the shell's `<(…)`, can be read only once. What was read last also stands in for a file that is gone.
  */
 function reader(read: (path: string) => string, path: string): () => string {
-  const first = read(path);
-  return () => statSync(path, { throwIfNoEntry: false })?.isFile() === false ? first : read(path);
+  let last = read(path);
+  return () => last = statSync(path, { throwIfNoEntry: false })?.isFile() ? read(path) : last;
 }
 
 function readText(what: string, path: string): string {

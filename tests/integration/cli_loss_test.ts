@@ -221,6 +221,23 @@ Deno.test("lock says why it ends its command when the daemon that is left refuse
   );
 });
 
+Deno.test("lock goes on at another daemon, though its command has removed the file of the access key", async () => {
+  using directory = temporaryDirectory();
+  const [keys, keyFile] = [`${directory.path}/keys`, `${directory.path}/key`];
+  writeAccessKeys(keys, { alice: "acquire:*" });
+  Deno.writeTextFileSync(keyFile, testAccessKey("alice"));
+  await using first = await startDaemonProcess(directory.path, ["--access-keys", keys]);
+  await using second = await startDaemonProcess(directory.path, ["--access-keys", keys]);
+  const script = `rm ${keyFile}; echo begun; exec cat`;
+  const words = ["lock", "job", "--access-key-file", keyFile, "--", "sh", "-c", script];
+  await using command = startCommand(`${first.url},${second.url}`, words);
+  await eventually("it runs", () => command.output === "begun\n");
+  first.kill("SIGKILL");
+  await eventually("it is back", () => command.errors.includes("with the lock"));
+  await command.feed("");
+  equal((await within("the end of the command", command.status)).code, 0, command.errors);
+});
+
 Deno.test("lock ends with its command when the daemon is gone, at once when it is told to", async () => {
   using directory = temporaryDirectory();
   const daemon = await startDaemonProcess(directory.path);
