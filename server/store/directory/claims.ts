@@ -251,7 +251,13 @@ export class LocalClaims implements Claims {
     if (!this.#isUntaken(file, place, run)) return false;
     // A request that came earlier may have left the file alone for the sake of this very lock.
     file.leaveUntilMs = 0;
-    if (!covers(before, union) && !this.#claimSoon(file, union, now)) return false;
+    if (!covers(before, union)) {
+      if (this.#host && !this.#claimSoon(file, union, now)) return false;
+      // A worker does not wait: the main thread asks again.
+      if (!this.#host && this.#claim(file, union, now)) {
+        return { code: "STORE_UNAVAILABLE", message: `Cannot lock ${file.path} now` };
+      }
+    }
     if (!this.#isUntaken(file, place, run)) {
       if (this.#marks.weaken(file, before) && file.claim !== before) file.move(before);
       return false;
@@ -832,7 +838,7 @@ export interface Arbiter extends Claims {
    * Asks for the claims of all locks of a session that is to be continued, and calls `done` when {@link
    * reclaim} can answer. Absent if it always can.
    */
-  prepare?(session: TakenSession, done: () => void): void;
+  prepare?(id: string, session: TakenSession, done: () => void): void;
   /**
    * Releases all claims before {@link close}, and leaves the grace marks of held locks. Absent where a worker
    * closes the journal, too.

@@ -236,7 +236,10 @@ export class DirectoryStore extends LockTable implements Store {
         return true;
       };
       if (!taken || !("saved" in taken) || !this.#arbiter.prepare) return proceed();
-      this.#arbiter.prepare(taken, proceed);
+      this.#arbiter.prepare(id, taken, () => {
+        proceed();
+        this.commit();
+      });
       return true;
     });
   }

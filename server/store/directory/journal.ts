@@ -20,13 +20,14 @@
  *
  * @module
  */
-import { errnoName } from "../../../ffi/errno.ts";
+import { ERRNO, errnoName } from "../../../ffi/errno.ts";
 import {
   emptyStatus,
   type FileCalls,
   LOCK_UNLOCK,
   LOCK_WRITE,
   type OpenMode,
+  sameFile,
 } from "../../../ffi/file_calls.ts";
 import type { Fault } from "../../../client/protocol/codes.ts";
 import { LIST_PARTIES_MAX } from "../../../client/protocol/limits.ts";
@@ -271,6 +272,8 @@ export class Journals implements SessionJournals {
   /** The first line of the journal. */
   #head: Run | undefined;
   #path: string;
+  /** Whether its file could be neither written nor deleted: the next daemon would trust it. */
+  isOutdated = false;
   #fd = -1;
   #bytes = 0;
   #bytesMax = BYTES_MAX;
@@ -385,8 +388,8 @@ export class Journals implements SessionJournals {
     this.#generation ||= 1 + Math.max(0, ...this.#all()?.map(({ run }) => run?.generation ?? 0) ?? []);
     if (this.#run.isLate && this.#head && this.isLost()) {
       // Others may have taken it for that of a dead daemon, and remember that by its name.
-      this.#closeOwn();
-      this.#calls.unlink(this.#path);
+      this.#discard();
+      if (this.isOutdated) throw new Error(`Cannot delete ${this.#path}, which is out of date`);
       this.#path = this.#newPath();
     }
     try {
@@ -418,9 +421,15 @@ export class Journals implements SessionJournals {
       for (const [id, lock] of lacking) this.#note([id, lock], lines);
     } catch {
       // The caller has the reason.
-      this.#calls.unlink(this.#path);
-      this.#closeOwn();
+      this.#discard();
     }
+  }
+
+  /** Deletes a journal that cannot be kept true. */
+  #discard(): void {
+    const result = this.#calls.unlink(this.#path);
+    this.isOutdated = result < 0 && result !== -ERRNO.ENOENT;
+    this.#closeOwn();
   }
 
   /** Notes one change. Returns whether there was room. */
@@ -457,23 +466,24 @@ export class Journals implements SessionJournals {
   /** Finds the lines of this journal, and wipes those that were not written whole. */
   #findLines(): Lines {
     const lines: Lines = new Map();
-    this.#calls.status(this.#fd, this.#status);
+    if (this.#calls.status(this.#fd, this.#status) < 0) throw new Error("Cannot read the journal");
     this.#put(this.#bytes, " ".repeat(Math.max(0, this.#status.size - this.#bytes)));
     const encoder = new TextEncoder();
     let at = 0;
-    for (const { text } of this.#pieces(this.#fd, 0)) {
+    const isRead = this.#readPieces(this.#fd, 0, (text) => {
       for (const line of text.split("\n").slice(0, -1)) {
         const [entry, length] = [parse(line), encoder.encode(line).length];
         if (entry && !("run" in entry)) placeLine(lines, entry, { at, length });
         at += length + 1;
       }
-    }
+    });
+    if (!isRead) throw new Error("Cannot read the journal");
     return lines;
   }
 
   close(isEmpty: boolean): void {
     this.#dropNext();
-    if (isEmpty) this.#calls.unlink(this.#path);
+    if (isEmpty || this.isOutdated) this.#calls.unlink(this.#path);
     else if (this.#run.isLate) this.#changeHead({ isClosed: true });
     this.#closeOwn();
     for (const { fd } of this.#dead.values()) this.#calls.close(fd);
@@ -526,6 +536,7 @@ export class Journals implements SessionJournals {
     }
     this.#closeOwn();
     this.#next = undefined;
+    this.isOutdated = false;
     this.#fd = next.fd;
     this.#head = next.head;
     this.#bytes = next.bytes;
@@ -560,7 +571,7 @@ export class Journals implements SessionJournals {
       const journal = NAME.test(name) ? this.#dead.get(name) ?? this.#open(name) : undefined;
       if (journal === "unreadable") return undefined;
       if (!journal) continue;
-      this.#read(journal);
+      if (!this.#read(journal) && !this.#isOverdue(journal)) return undefined;
       if (!this.#isOverdue(journal)) awaited.push(journal);
       else if (this.#living(journal).next().done) this.#remove(journal);
       else {
@@ -644,11 +655,12 @@ export class Journals implements SessionJournals {
     const fd = this.#calls.open(path, "existing");
     // One that was deleted, or that belongs to another user, has nothing for this daemon.
     if (fd < 0) return ["ENOENT", "EACCES"].includes(errnoName(-fd)) ? undefined : "unreadable";
-    const isFree = this.#calls.conflicting(fd, LOCK_WRITE, OWNER_BYTE, 1) === LOCK_UNLOCK;
+    const owner = this.#calls.conflicting(fd, LOCK_WRITE, OWNER_BYTE, 1);
     // A living daemon may have replaced it just now.
-    if (!isFree || this.#calls.links(fd) < 1) {
+    const links = owner === LOCK_UNLOCK ? this.#links(fd, path) : Math.min(owner, 0);
+    if (links < 1) {
       this.#calls.close(fd);
-      return undefined;
+      return links < 0 ? "unreadable" : undefined;
     }
     const deadMs = this.#clock.now();
     const unread = {
@@ -663,6 +675,20 @@ export class Journals implements SessionJournals {
     const dead = { path, fd, deadMs, ...unread };
     this.#dead.set(name, dead);
     return dead;
+  }
+
+  /**
+   * Does as {@link FileCalls.links} for a file that was opened at `path`. On NFS a replaced file keeps a name
+   * while it is open (`.nfs…`), so the path is opened again.
+   */
+  #links(fd: number, path: string): number {
+    if (!this.#run.isLate) return this.#calls.links(fd);
+    const again = this.#calls.open(path, "existing");
+    if (again < 0) return again === -ERRNO.ENOENT ? 0 : again;
+    const named = emptyStatus();
+    const failure = Math.min(this.#calls.status(fd, this.#status), this.#calls.status(again, named));
+    this.#calls.close(again);
+    return failure < 0 ? failure : Number(sameFile(this.#status, named));
   }
 
   /** Whether every client has given up, and no grace mark of that daemon can still count. */
@@ -685,7 +711,7 @@ export class Journals implements SessionJournals {
   leftOn({ run, slot }: Run, name: string): Left | undefined {
     const isIts = (journal: DeadJournal) => journal.run?.run === run && journal.run.slot === slot;
     const known = [...this.#dead.values()].find(isIts);
-    if (known) this.#read(known);
+    if (known && !this.#read(known)) return undefined;
     const journal = known ?? this.#all()?.find(isIts);
     if (journal) return journal.run?.isLate ? undefined : this.#leftIn(journal, name);
     return this.isOver({ run, slot }) ? NOTHING_LEFT : undefined;
@@ -866,7 +892,7 @@ export class Journals implements SessionJournals {
 
   /**
    * Does work on a journal that only one daemon at a time may do: `write` adds an entry, and returns whether
-   * there was room. Returns false when another daemon works on it for too long.
+   * there was room. Returns false when another daemon works on it for too long, or it cannot be read.
    */
   #whileTaking(
     journal: DeadJournal,
@@ -880,7 +906,7 @@ export class Journals implements SessionJournals {
       return false;
     }
     try {
-      this.#read(journal);
+      if (!this.#read(journal)) return false;
       let { size } = this.#status;
       work((entry) => {
         // After an empty line, since the last one may not have been written whole.
@@ -895,29 +921,30 @@ export class Journals implements SessionJournals {
     }
   }
 
-  /** Reads what was added since the last time. */
-  #read(journal: DeadJournal): void {
+  /** Reads what was added since the last time. Returns false after an error: the rest may undo what was read. */
+  #read(journal: DeadJournal): boolean {
     this.#followClock(journal);
-    for (const { text, end } of this.#pieces(journal.fd, journal.bytes)) {
+    return this.#readPieces(journal.fd, journal.bytes, (text, end) => {
       this.#readLines(journal, text);
       journal.bytes = end;
-    }
+    });
   }
 
-  /** Reads whole lines, in pieces: the text of a whole journal may be too long for one string. */
-  *#pieces(fd: number, from: number): Generator<{ readonly text: string; readonly end: number }> {
-    this.#calls.status(fd, this.#status);
+  /** Reads whole lines in pieces, since a journal may be too long for one string. False: an error. */
+  #readPieces(fd: number, from: number, use: (text: string, end: number) => void): boolean {
+    if (this.#calls.status(fd, this.#status) < 0) return false;
     const { size } = this.#status;
     for (let length = PIECE_BYTES; from < size;) {
       const bytes = new Uint8Array(Math.min(length, size - from));
-      if (this.#calls.read(fd, bytes, from) < bytes.length) return;
+      if (this.#calls.read(fd, bytes, from) < bytes.length) return false;
       const end = bytes.lastIndexOf(0x0a) + 1;
-      if (end === 0 && bytes.length < length) return;
+      if (end === 0 && bytes.length < length) break;
       // One line may be longer than a piece.
       if (end === 0) length *= 2;
       from += end;
-      yield { text: new TextDecoder().decode(bytes.subarray(0, end)), end: from };
+      use(new TextDecoder().decode(bytes.subarray(0, end)), from);
     }
+    return true;
   }
 
   /**

@@ -250,10 +250,9 @@ export class LockFiles {
 
   /** Closes all files; their locks end with the descriptors. */
   close(): void {
-    for (const file of [...this.#files.values()]) {
-      if (file.claim !== "NL") file.move("NL");
-      this.#close(file);
-    }
+    // First what others wait for.
+    for (const file of this.#files.values()) if (file.claim !== "NL") file.move("NL");
+    for (const file of [...this.#files.values()]) this.#close(file);
   }
 
   #giveUp(isWorthless: (file: LockFile) => boolean): string[] {

@@ -68,7 +68,13 @@ export type Operation =
   /** Write the entry of this daemon into the roster, and read those of others. */
   | { readonly op: "sign"; readonly text: string }
   /** Write changes to the journal of this daemon; `isWhole`: in place of its content. */
-  | { readonly op: "save"; readonly entries: readonly Entry[]; readonly isWhole: boolean }
+  | {
+    readonly op: "save";
+    readonly entries: readonly Entry[];
+    readonly isWhole: boolean;
+    /** Sessions that `find` has taken, and that are in the lock table now: `entries` say what they have. */
+    readonly continued?: readonly string[];
+  }
   /** Find a session that a dead daemon had; `isTaken`: it is this daemon's from then on. */
   | { readonly op: "find"; readonly session: string; readonly isTaken: boolean }
   /** Read the locks of dead daemons to which clients may come back. */
@@ -91,7 +97,8 @@ export type Answer =
     readonly provenMs: number;
   }
   | { readonly type: "outside"; readonly mode?: Mode | null; readonly holder?: Party | undefined }
-  | { readonly type: "refused"; readonly refusal: Fault }
+  /** `isOutdated`, of a `save`: see `Journals.isOutdated`. */
+  | { readonly type: "refused"; readonly refusal: Fault; readonly isOutdated?: boolean }
   /** The server does not know the claim any more. The descriptor is closed. */
   | { readonly type: "lost" }
   | { readonly type: "beaten"; readonly proofs: readonly Proof[] }

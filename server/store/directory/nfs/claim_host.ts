@@ -9,15 +9,15 @@ import type { Fault } from "../../../../client/protocol/codes.ts";
 import { ERRNO, lockRefused } from "../../../../ffi/errno.ts";
 import type { FileCalls } from "../../../../ffi/file_calls.ts";
 import { type Admission, TRY_ADMISSION_MS } from "../../../lock/claims.ts";
-import { covers, MODE_BIT, union as unionOf } from "../../../lock/mode.ts";
+import { compatible, covers, MODE_BIT, union as unionOf } from "../../../lock/mode.ts";
 import type { LeftName } from "../../store.ts";
 import { hasToken, LocalClaims, NFS_TURNS } from "../claims.ts";
-import { entriesOf, Journals, slotsOfJournals, type TakenSession } from "../journal.ts";
+import { entriesOf, type Entry, Journals, slotsOfJournals, type TakenSession } from "../journal.ts";
 import { slotOf, type Slots } from "../grace_marks.ts";
 import { Ledger, LedgerBusyError, LedgerError } from "../ledger.ts";
 import { LockFiles, PRIVATE_DIRECTORY } from "../lock_files.ts";
 import { readHolderNote, writeHolderNote } from "../notes.ts";
-import { LINE_BYTES } from "../record.ts";
+import { LINE_BYTES, readMode, readNumber } from "../record.ts";
 import type { TokenSource } from "../tokens.ts";
 import type { Answer, CallNote, Operation, WorkerSetup } from "./calls.ts";
 import { type DirectCalls, DirectFiles } from "./direct_files.ts";
@@ -49,6 +49,8 @@ export class ClaimHost {
    * has the slot that its own journal names.
    */
   readonly #slotKeepers: Journals[] = [];
+  /** Sessions of dead daemons that are not in the lock table yet: a new journal must have them too. */
+  readonly #taken = new Map<string, readonly Entry[]>();
   readonly #line = new Uint8Array(LINE_BYTES);
   #tidyDueMs = 0;
   /** Locks of dead daemons that were dropped. A worker has no log, so the next signing tells of them. */
@@ -66,7 +68,13 @@ export class ClaimHost {
       bootMs,
       lane,
       slot,
-      slotsAvoided: () => slotsOfJournals(directory, run),
+      slotsAvoided: () => {
+        try {
+          return slotsOfJournals(directory, run);
+        } catch (error) {
+          throw new LedgerError(`Cannot read ${path}: ${error instanceof Error ? error.message : error}`);
+        }
+      },
       onOtherSlot: (taken) => {
         const journal = new Journals(direct, directory, clock, { run, slot: taken, isLate: true });
         journal.onDropped = this.#journals.onDropped;
@@ -205,8 +213,19 @@ export class ClaimHost {
   }
 
   #reclaim({ name, runs, ...lock }: Extract<Operation, { op: "reclaim" }>, now: number): Admission {
+    const file = this.#files.open(name, now);
+    if ("code" in file) return file;
+    if (this.#calls.read(file.fd, this.#line.fill(0), 0) < 0) {
+      return { code: "STORE_UNAVAILABLE", message: `Cannot read ${file.path}` };
+    }
+    // A daemon that died during a takeover may have its mark for a successor. Otherwise only EX is checked:
+    // a conversion that was given up leaves the same record.
+    const lastMode = readMode(this.#line, 0);
+    const lastToken = readNumber(this.#line, 0, "T") - (lastMode === "EX" ? 1 : 0);
+    const hasSuccessor = lastToken > lock.token && !compatible(lastMode, lock.mode);
+    if (hasSuccessor && (runs.length > 1 || lock.mode === "EX")) return "outside";
     // Only this thread knows the claim: the main one also counts what waiters have asked for in vain.
-    const claim = unionOf(MODE_BIT[this.#files.get(name)?.claim ?? "NL"] | MODE_BIT[lock.mode]);
+    const claim = unionOf(MODE_BIT[file.claim] | MODE_BIT[lock.mode]);
     try {
       for (const run of runs) {
         const isHeld = this.#claims.reclaim({ ...lock, resource: { name } }, run, claim, now);
@@ -219,15 +238,17 @@ export class ClaimHost {
     return "outside";
   }
 
-  #save({ entries, isWhole }: Extract<Operation, { op: "save" }>): Answer {
+  #save({ entries, isWhole, continued = [] }: Extract<Operation, { op: "save" }>): Answer {
+    for (const id of continued) this.#taken.delete(id);
     try {
-      if (isWhole) this.#journals.replace(entries);
+      if (isWhole) this.#journals.replace(entries.concat(...this.#taken.values()));
       else if (entries.length > 0 || !this.#journals.isLost()) this.#journals.append(entries);
       else throw new Error("Cannot write the journal: the file server has lost it, or its lock");
       return { type: "saved", isLong: this.#journals.isLong };
     } catch (error) {
       const message = error instanceof Error ? error.message : `${error}`;
-      return { type: "refused", refusal: { code: "STORE_UNAVAILABLE", message } };
+      const { isOutdated } = this.#journals;
+      return { type: "refused", refusal: { code: "STORE_UNAVAILABLE", message }, isOutdated };
     }
   }
 
@@ -241,9 +262,11 @@ export class ClaimHost {
       if (taken && "code" in taken) refusal = taken;
       if (!taken || "code" in taken) return true;
       const saved = { ...taken.saved, earlierRuns: [taken.run, ...taken.saved.earlierRuns ?? []] };
-      const answer = this.#save({ op: "save", isWhole: false, entries: entriesOf(id, { ...taken, saved }) });
+      const entries = entriesOf(id, { ...taken, saved });
+      const answer = this.#save({ op: "save", isWhole: false, entries });
       if (answer.type === "refused") refusal = answer.refusal;
-      else session = taken;
+      else this.#taken.set(id, entries);
+      session = taken;
       return !refusal;
     });
     return refusal ? { type: "refused", refusal } : { type: "found", session };

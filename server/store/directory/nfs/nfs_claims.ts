@@ -25,7 +25,7 @@ import type { Fault } from "../../../../client/protocol/codes.ts";
 import type { Party, ValueBlock } from "../../../../client/protocol/messages.ts";
 import type { Mode } from "../../../../client/protocol/modes.ts";
 import type { Clock } from "../../../base/clock.ts";
-import { Heap, type Timed } from "../../../base/deadlines.ts";
+import { Heap, type Task, type Timed } from "../../../base/deadlines.ts";
 import type { Log } from "../../../base/log.ts";
 import type { Admission, Candidate } from "../../../lock/claims.ts";
 import type { SetValue } from "../../../lock/commands.ts";
@@ -55,8 +55,11 @@ const TELL_INTERVAL_MS = 500;
 const PATIENCE_MS = 1_000;
 /** Interval for writing holder notes: shorter locks are never noted. In milliseconds. */
 const NOTE_INTERVAL_MS = 250;
-/** Longest wait for the server when closing, in milliseconds. */
+/** Longest wait for the server when closing, and for each name more while it answers, in milliseconds. */
 const CLOSING_MS = 1_000;
+const CLOSING_NAME_MS = 5;
+/** Pause before a lock that may go on is tried again, in milliseconds. */
+const RECLAIM_PAUSE_MS = 100;
 /** Most descriptors in one heartbeat, so that the first results arrive before the last proof. */
 const BEAT_MAX = 32;
 /** Number of checks of all claims within one heartbeat interval. */
@@ -110,11 +113,6 @@ interface Attempt {
   open: number;
 }
 
-/** A question with a time limit. */
-interface Question extends Timed {
-  readonly giveUp: (now: number) => void;
-}
-
 /** The claims of one daemon on a directory on NFSv4. */
 export class NfsClaims implements Arbiter {
   readonly guarantee = "nfs";
@@ -127,7 +125,7 @@ export class NfsClaims implements Arbiter {
   readonly #attempts = new Map<LockRequest, Attempt>();
   /** Claims that wait for locks of others. */
   readonly #retries = new Heap<RemoteClaim>();
-  readonly #questions = new Heap<Question>();
+  readonly #tasks = new Heap<Task>();
   /** Claims with a grant since their last holder note. */
   #unnoted: RemoteClaim[] = [];
   #notesDueMs = 0;
@@ -170,7 +168,7 @@ export class NfsClaims implements Arbiter {
     if (this.#lanes.hasAnswers) return 0;
     return Math.min(
       this.#retries.nextMs(),
-      this.#questions.nextMs(),
+      this.#tasks.nextMs(),
       this.#roundDueMs,
       this.#endDueMs,
       this.#unnoted.length > 0 ? this.#notesDueMs : Infinity,
@@ -191,7 +189,7 @@ export class NfsClaims implements Arbiter {
       this.#calmIfDone(claim);
     }
     if (now >= this.#signDueMs && !this.#isSigning) this.#sign(now);
-    for (let due = this.#questions.takeDue(now); due; due = this.#questions.takeDue(now)) due.giveUp(now);
+    for (let due = this.#tasks.takeDue(now); due; due = this.#tasks.takeDue(now)) due.run(now);
     if (now >= this.#notesDueMs) this.#writeHolderNotes(now);
   }
 
@@ -231,8 +229,9 @@ export class NfsClaims implements Arbiter {
       this.#forgetIfIdle(claim);
     };
     this.#send(claim, { op: "admit", name, mode, union, graceMs, tells, competes }, (answer) => {
-      // Judged now too, so that a loss of the claim is noticed while the journal is written.
       const isGranted = this.#asked.has(asked) && typeof this.#judge(asked, answer) === "number";
+      // Now, and only now: while the journal is written the claim may be lost, or get a newer value.
+      if (isGranted && answer.type === "granted") this.#believe(claim, answer);
       const isLast = !(candidate instanceof Place) ||
         (!candidate.orphan && request.places.every((place) => place === candidate || !place.asked));
       if (isGranted && isLast) this.#host.beforeTelling(request, () => finish(answer));
@@ -273,9 +272,7 @@ export class NfsClaims implements Arbiter {
       claim.outside = { mode: null, holder: answer.holder };
     }
     if (answer.type !== "granted" || claim.epoch !== epoch) return "outside";
-    if (!this.#lasts(candidate, answer.provenMs)) return UNANSWERED;
-    this.#believe(claim, answer);
-    return answer.token;
+    return this.#lasts(candidate, answer.provenMs) ? answer.token : UNANSWERED;
   }
 
   #believe(claim: RemoteClaim, answer: Extract<Answer, { type: "granted" }>): void {
@@ -289,14 +286,16 @@ export class NfsClaims implements Arbiter {
     claim.unnoted = true;
   }
 
-  prepare({ saved, run, requests }: TakenSession, done: () => void): void {
+  prepare(id: string, { saved, run, requests }: TakenSession, done: () => void): void {
     const claims: RemoteClaim[] = [];
     const proven = new Map<string, number>();
+    // The last daemon may still be closing its files. The other locks need the rest of the grace.
+    const untilMs = this.#options.clock.now() + saved.graceMs / 2;
     let open = 1;
     const finish = () => {
       if (--open > 0) return;
       this.#proven = proven;
-      done();
+      this.journals.continued(id, done);
       this.#proven = undefined;
       for (const claim of claims) {
         claim.continuing--;
@@ -316,13 +315,23 @@ export class NfsClaims implements Arbiter {
         const { epoch } = claim;
         const graceMs = Math.max(saved.graceMs, atLeastMs);
         const runs = [run, ...saved.earlierRuns ?? []];
-        this.#send(claim, { op: "reclaim", name, mode, graceMs, token, valueOpen, runs }, (answer) => {
+        const ask = () =>
+          this.#send(claim, { op: "reclaim", name, mode, graceMs, token, valueOpen, runs }, heard);
+        const heard: Answered = (answer, now) => {
+          if (answer.type === "refused" && now < untilMs) {
+            return this.#tasks.add({
+              dueMs: now + RECLAIM_PAUSE_MS,
+              heapIndex: -1,
+              run: () => claim.epoch === epoch ? ask() : finish(),
+            });
+          }
           if (answer.type === "granted" && claim.epoch === epoch) {
             this.#believe(claim, answer);
             proven.set(`${lock} ${name}`, epoch);
           }
           finish();
-        });
+        };
+        ask();
       }
     }
     finish();
@@ -536,12 +545,12 @@ export class NfsClaims implements Arbiter {
     const finish = (answer: T, then: number) => {
       if (!isOpen) return;
       isOpen = false;
-      this.#questions.remove(question);
+      this.#tasks.remove(question);
       answered(answer, then);
     };
-    const giveUp = (then: number) => finish(otherwise, then);
-    const question: Question = { dueMs: now + PATIENCE_MS, heapIndex: -1, giveUp };
-    this.#questions.add(question);
+    const run = (then: number) => finish(otherwise, then);
+    const question: Task = { dueMs: now + PATIENCE_MS, heapIndex: -1, run };
+    this.#tasks.add(question);
     return finish;
   }
 
@@ -588,7 +597,9 @@ export class NfsClaims implements Arbiter {
 
   async #close(): Promise<void> {
     let patience: ReturnType<typeof setTimeout> | undefined;
-    const late = new Promise<void>((resolve) => patience = setTimeout(resolve, CLOSING_MS));
+    // The workers unlock side by side. At the end of the process the kernel closes one file after the other.
+    const patienceMs = CLOSING_MS + (this.available ? this.size * CLOSING_NAME_MS : 0);
+    const late = new Promise<void>((resolve) => patience = setTimeout(resolve, patienceMs));
     await Promise.race([this.#lanes.close(), late]);
     clearTimeout(patience);
     this.#options.courier.end();
@@ -635,9 +646,11 @@ class RemoteJournals implements SessionJournals {
   readonly #lanes: Lanes;
   readonly #inTime: (done: LeftAnswered) => LeftAnswered;
   #entries: Entry[] = [];
+  readonly #continued: string[] = [];
   #isWhole = false;
   #isSaving = false;
   #hasFailed = false;
+  #isOutdated = false;
   /** Who waits for the changes that were sent, and who for those that are sent next. */
   #afterSent: (() => void)[] = [];
   readonly #afterNext: (() => void)[] = [];
@@ -660,8 +673,19 @@ class RemoteJournals implements SessionJournals {
     if (!this.#isSaving) this.#save();
   }
 
+  /**
+   * Strikes out a session as it was taken, while `enter` saves it as it is now. A lock that did not go on
+   * would else do so at the next daemon, by the mark of its successor.
+   */
+  continued(session: string, enter: () => void): void {
+    this.#continued.push(session);
+    this.#entries.push([session, null]);
+    enter();
+    this.append([]);
+  }
+
   afterWrites(done: () => void): void {
-    if (!this.#isSaving) done();
+    if (!this.#isSaving && !this.#isOutdated) done();
     else (this.#entries.length > 0 || this.#isWhole ? this.#afterNext : this.#afterSent).push(done);
   }
 
@@ -672,15 +696,20 @@ class RemoteJournals implements SessionJournals {
     this.#entries = [];
     this.#isWhole = false;
     this.#isSaving = true;
-    this.#lanes.send(COMMON_LANE, { op: "save", entries, isWhole }, (answer) => {
-      this.#isSaving = false;
-      this.isLong = answer.type === "saved" && answer.isLong;
-      this.#heard(answer);
-      const waiting = this.#afterSent;
-      this.#afterSent = this.#afterNext.splice(0);
-      this.#save();
-      for (const done of waiting) done();
-    });
+    this.#lanes.send(
+      COMMON_LANE,
+      { op: "save", entries, isWhole, continued: this.#continued.splice(0) },
+      (answer) => {
+        this.#isSaving = false;
+        this.isLong = answer.type === "saved" && answer.isLong;
+        this.#heard(answer);
+        this.#isOutdated = answer.type === "refused" && answer.isOutdated === true;
+        const waiting = this.#isOutdated ? [] : this.#afterSent.splice(0);
+        this.#afterSent = this.#afterSent.concat(this.#afterNext.splice(0));
+        this.#save();
+        for (const done of waiting) done();
+      },
+    );
   }
 
   /** Finds out whether the journal can be written: a daemon without requests would never notice. */

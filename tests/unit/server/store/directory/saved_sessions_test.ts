@@ -2,7 +2,7 @@
 import { deepEqual, equal, ok, throws } from "node:assert/strict";
 import { existsSync } from "node:fs";
 import { ERRNO } from "../../../../../ffi/errno.ts";
-import { emptyStatus, type FileCalls } from "../../../../../ffi/file_calls.ts";
+import { emptyStatus, type FileCalls, LOCK_TO_END, LOCK_WRITE } from "../../../../../ffi/file_calls.ts";
 import { LIFE_MS_MAX } from "../../../../../client/protocol/limits.ts";
 import { type Mode, MODES } from "../../../../../client/protocol/modes.ts";
 import { nameState } from "../../../../../server/lock/answers.ts";
@@ -2028,8 +2028,164 @@ Deno.test("on NFS a daemon outlives a ledger that fails while it continues a ses
     open: (path, mode) => path.endsWith("/ledger") ? -ERRNO.EIO : calls.open(path, mode),
   });
   const other = bench.daemon({ ...SAVES.NFS, wrap });
-  deepEqual(other.adopt("g")?.lost?.map(({ reason }) => reason), ["store"]);
+  const reasons: string[] = [];
+  other.store.adoptSession("g" as SessionId, { isProven: () => true }, (adopted) => {
+    if (adopted && "lost" in adopted) reasons.push(...adopted.lost?.map(({ reason }) => reason) ?? []);
+  });
+  bench.pass(GRACE_MS);
+  deepEqual(reasons, ["store"]);
   ok(waited(bench, bench.daemon(SAVES.NFS), 1, "EX") >= GRACE_MS);
+});
+
+Deno.test("[I-18] on NFS a lock goes on whose file is still locked, or fails for a moment", () => {
+  for (const fault of ["locked", "/x.lck", "/ledger"]) {
+    using bench = new StoreBench();
+    const one = bench.daemon(SAVES.NFS);
+    const token = one.grant(1, "EX", GRACED);
+    one.kill();
+    const fd = bench.libc.open(bench.path("x.lck"), "existing");
+    if (fault === "locked") bench.libc.tryLock(fd, LOCK_WRITE, 0, LOCK_TO_END);
+    const wrap = (calls: FileCalls): FileCalls => ({
+      ...forwarded(calls),
+      open: (path, mode) => bench.nowMs === 0 && path.endsWith(fault) ? -ERRNO.EIO : calls.open(path, mode),
+    });
+    const other = bench.daemon({ ...SAVES.NFS, wrap });
+    other.adopt("g");
+    bench.libc.close(fd);
+    bench.until(() => other.holds(1, "g"), GRACE_MS);
+    equal(other.verified(1, "g"), token, fault);
+  }
+});
+
+onEach(
+  "[I-18] a journal that is replaced while another daemon looks at it is not that of a dead one",
+  (saves) => {
+    using bench = new StoreBench();
+    const one = bench.daemon(saves);
+    one.grant(1, "EX", GRACED);
+    const wrap = (calls: FileCalls): FileCalls => ({
+      ...forwarded(calls),
+      open: (path, mode) => {
+        const fd = calls.open(path, mode);
+        if (path.includes("/journal-") && mode === "existing" && bench.nowMs === 0) {
+          // A journal is written anew when the clock is set.
+          bench.wallOffsetMs += 5_000;
+          one.work();
+        }
+        return fd;
+      },
+    });
+    const other = bench.daemon({ ...saves, wrap });
+    other.store.list("s" as SessionId, 1, { prefix: "", after: "", limit: 1, shows: () => true });
+    other.courier?.work();
+    bench.pass(1);
+    one.release(1, "g");
+    const token = one.grant(1, "EX", { ...GRACED, session: "next" });
+    one.kill();
+    other.adopt("g");
+    ok(!other.holds(1, "g"));
+    other.adopt("next");
+    equal(other.verified(1, "next"), token);
+  },
+);
+
+onEach("[I-18] a session whose journal cannot be read now is not called gone", (saves) => {
+  for (const kind of ["read", "status", "conflicting"] as const) {
+    using bench = new StoreBench();
+    const [one, other] = [bench.daemon(saves), bench.daemon(saves)];
+    bench.pass(1);
+    one.grant(1, "EX", GRACED);
+    one.kill();
+    other.calls.fail({ kind, errno: ERRNO.EIO, times: Infinity });
+    deepEqual([other.adopt("g"), other.adoptFault], [undefined, "STORE_UNAVAILABLE"], kind);
+    other.calls.heal();
+    bench.pass(1_000);
+    deepEqual(other.adopt("g")?.lost, [], kind);
+  }
+});
+
+Deno.test("[I-1] on NFS a released lock does not go on by a journal that could be neither written nor deleted", () => {
+  for (const [outageMs, afterMs] of [[0, 0], [2_000, 2_000]] as const) {
+    using bench = new StoreBench();
+    const [one, other] = [bench.daemon(SAVES.NFS), bench.daemon(SAVES.NFS)];
+    bench.pass(1);
+    one.grant(1, "PR", GRACED);
+    one.calls.fail({ errno: ERRNO.EACCES, times: Infinity });
+    one.release(1, "g");
+    bench.pass(outageMs);
+    one.calls.heal();
+    bench.pass(afterMs);
+    one.acquire(1, "EX", { ...GRACED, session: "next", waitMs: Infinity });
+    bench.until(() => one.holds(1, "next"), 2 * GRACE_MS + 2_000);
+    one.kill();
+    other.adopt("g");
+    ok(!other.holds(1, "g"), `after ${outageMs} ms`);
+  }
+});
+
+Deno.test("[I-1] on NFS a lock that was given away does not go on after a second death", () => {
+  for (const mode of ["PR", "EX"] as const) {
+    for (let steps = 1; steps < 8; steps++) {
+      using bench = new StoreBench();
+      const [one, two, last] = [1, 2, 3].map(() => bench.daemon(SAVES.NFS)) as Trio;
+      one.grant(1, mode, GRACED);
+      one.kill();
+      two.wait(1, "EX", { ...GRACED, session: "next" });
+      bench.until(() => two.holds(1, "next"), 2 * GRACE_MS);
+      two.store.adoptSession("g" as SessionId, { isProven: () => true }, () => {});
+      for (let step = 0; step < steps; step++) {
+        two.courier?.work();
+        two.store.tick(bench.nowMs);
+      }
+      two.kill();
+      const adopted = last.adopt("g");
+      ok(!last.holds(1, "g"), `${mode} after ${steps} steps`);
+      if (steps === 7) equal(adopted, undefined, "no journal has the lost lock");
+    }
+  }
+});
+
+Deno.test("[I-18] on NFS a journal that is written anew keeps a session that is being taken over", () => {
+  using bench = new StoreBench();
+  const [one, two, last] = [1, 2, 3].map(() => bench.daemon(SAVES.NFS)) as Trio;
+  one.grant(1, "EX", GRACED);
+  one.kill();
+  two.store.adoptSession("g" as SessionId, { isProven: () => true }, () => {});
+  two.courier?.work();
+  two.store.tick(bench.nowMs);
+  bench.wallOffsetMs += 5_000;
+  two.store.commit();
+  two.courier?.work();
+  two.kill();
+  deepEqual(last.adopt("g")?.lost, []);
+});
+
+Deno.test("on NFS a daemon outlives a folder that cannot be listed", () => {
+  using bench = new StoreBench();
+  const daemon = bench.daemon(SAVES.NFS);
+  Deno.renameSync(bench.path(PRIVATE_DIRECTORY), bench.path("moved"));
+  equal(daemon.refusal(1, "EX"), "STORE_UNAVAILABLE");
+  Deno.renameSync(bench.path("moved"), bench.path(PRIVATE_DIRECTORY));
+  daemon.grant(2, "EX");
+});
+
+Deno.test("[P-59] on NFS a grant that waits for the journal gives its old value to no later one", () => {
+  using bench = new StoreBench();
+  const daemon = bench.daemon({ ...SAVES.NFS, lanes: 4 });
+  const [{ store }, session] = [daemon, "g" as SessionId];
+  daemon.grant(1, "EX", { ...GRACED, name: "b" });
+  daemon.setValue(1, "old", "g");
+  daemon.acquireAll(1, ["b", "f"], Infinity);
+  store.acquire({ session, request: 2, names: ["b"], mode: "NL", waitMs: 0 }, 0);
+  store.setValue({ session, request: 3, lock: 1, value: "new" });
+  store.release({ session, request: 4, lock: 1 }, 0);
+  // Both names are in this lane, and the journal is not.
+  for (let step = 0; step < 10; step++) {
+    daemon.courier?.step(1);
+    store.tick(0);
+  }
+  daemon.work();
+  deepEqual(daemon.grants("b").at(-1)?.value, { text: "new", valid: true });
 });
 
 Deno.test("[I-6] on NFS renewals that wait for the journal keep their lock, and their order", () => {
