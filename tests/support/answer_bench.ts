@@ -42,6 +42,13 @@ class HeldCourier implements Courier {
     this.onReply(found.lane, { id: found.errand.id, answer });
   }
 
+  /** Answers what has no result, so that further operations are sent. */
+  finishChores(): void {
+    for (const { errand: { operation: { op } } } of [...this.open]) {
+      if (["note", "drop", "settle", "await", "calm"].includes(op)) this.answer(op, { type: "done" });
+    }
+  }
+
   end(): void {
     this.ended = true;
   }

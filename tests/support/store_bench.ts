@@ -35,6 +35,8 @@ export interface BenchOptions {
   readonly over?: "local" | "nfs";
   /** The number of workers over NFS. Default: 1. */
   readonly lanes?: number;
+  /** Gives the answer to a read over NFS its turn. */
+  readonly answer?: (session: SessionId, work: () => void) => Promise<void>;
   /** Stands between the daemon and the C library. */
   readonly wrap?: (calls: FileCalls) => FileCalls;
 }
@@ -176,8 +178,16 @@ export class BenchDaemon {
       return;
     }
     const lookAt = (path: string) => void (mounts && libc.close(libc.openForReading(path)));
-    const [leaseMs, lanes] = [BENCH_LEASE_MS, options.lanes];
-    const made = inlineNfsStore({ ...common, calls, leaseMs, lanes, saving, reports: this.reports, lookAt });
+    const leaseMs = BENCH_LEASE_MS;
+    const made = inlineNfsStore({
+      ...options,
+      ...common,
+      calls,
+      leaseMs,
+      saving,
+      reports: this.reports,
+      lookAt,
+    });
     this.courier = made.courier;
     this.store = made.store;
   }

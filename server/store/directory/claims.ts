@@ -27,12 +27,12 @@ import { assert } from "../../base/assert.ts";
 import type { Clock } from "../../base/clock.ts";
 import { Deadlines, type Task, Timers } from "../../base/deadlines.ts";
 import type { Admission, Candidate, Claims } from "../../lock/claims.ts";
-import type { SetValue } from "../../lock/commands.ts";
+import type { SessionId, SetValue } from "../../lock/commands.ts";
 import { compatible, covers, coversAny, MODE_BIT } from "../../lock/mode.ts";
 import { isBelow } from "../../lock/paths.ts";
-import type { LockRequest } from "../../lock/request.ts";
+import type { LockRequest, Place } from "../../lock/request.ts";
 import { GraceMarks, hasMarks, type Runs, type Slots } from "./grace_marks.ts";
-import { Journals, type TakenSession } from "./journal.ts";
+import { type Asker, Journals, type TakenSession } from "./journal.ts";
 import { Ledger, LedgerBusyError, LedgerError } from "./ledger.ts";
 import {
   lockedByOthers,
@@ -797,6 +797,8 @@ export interface ArbiterHost {
   beforeTelling(request: LockRequest, tell: () => void): void;
   /** The `"later"` answer to a value. */
   valueSet(command: SetValue, refusal: Fault | undefined): void;
+  /** Returns a session with its account. */
+  askerOf(session: SessionId): Asker;
   /** Returns a holder of the name here, for people at other daemons. */
   holderOf(name: string): HolderNote | undefined;
   /** Handles a request at another daemon that waits for a name in `mode`. */
@@ -815,13 +817,15 @@ export interface Arbiter extends Claims {
   /** See {@link Store.trouble}. */
   readonly trouble?: string | undefined;
   /** Calls `answer` with whether the daemon still holds a lock in that mode, with that token. */
-  verify(name: string, lock: KnownLock, now: number, answer: (verdict: Verdict, now: number) => void): void;
+  verify(name: string, lock: Place, now: number, answer: (verdict: Verdict, now: number) => void): void;
   /** See {@link LocalClaims.tellAgain}. Absent where nobody is told of waits at other daemons. */
   tellAgain?(name: string): void;
   /** See {@link Store.knownValue}. Absent where files are read by workers. */
   knownValue?(name: string): ValueBlock | undefined;
   /** Reads the locks of others on these names, and calls `done` with them, at the latest after a second. */
-  look(names: readonly string[], now: number, done: (outside: Outsiders) => void): void;
+  look(names: readonly string[], now: number, done: (outside: Outsiders) => void, session: SessionId): void;
+  /** See {@link Store.backlogOf}. */
+  backlogOf?(asker: Asker): Promise<void> | undefined;
   /**
    * Returns how long the claims on these names, and all later grants, stay valid if the server is never heard
    * from again, in milliseconds; Infinity if they end only with this kernel.

@@ -41,7 +41,13 @@ import {
   type ListQuery,
   type Store,
 } from "../store.ts";
-import { Journals, type SavedRequest, type SessionJournals, type TakenSession } from "./journal.ts";
+import {
+  type Asker,
+  Journals,
+  type SavedRequest,
+  type SessionJournals,
+  type TakenSession,
+} from "./journal.ts";
 import type { HolderNote } from "./notes.ts";
 import { SavedSessions, type SavedSessionsOptions } from "./saved_sessions.ts";
 import {
@@ -51,7 +57,18 @@ import {
   type LocalArbiterOptions,
   NOTHING_OUTSIDE,
   type Outside,
+  type Outsiders,
 } from "./claims.ts";
+
+/** With so many unanswered reads on NFS, a session is not read until they are answered. */
+const READS_MAX = 1_024;
+
+/** The unanswered `who`, `explain` and `list` requests of a session. */
+interface Reads {
+  count: number;
+  /** Resolves when the last one is answered. */
+  last: Promise<void>;
+}
 
 /** Options of {@link DirectoryStore}. */
 export interface DirectoryStoreOptions {
@@ -61,6 +78,8 @@ export interface DirectoryStoreOptions {
   readonly limits: LockTableLimits;
   /** The name of this daemon in its notes for people at other daemons, e.g. `app3[4711]`. */
   readonly daemon: string;
+  /** Makes an answer in the share of a session's client; resolves when that is done. Default: at once. */
+  readonly answer?: (session: SessionId, work: () => void) => Promise<void>;
   /** Makes the arbiter, which keeps the claims. */
   readonly arbiter: (host: ArbiterHost) => Arbiter;
 }
@@ -95,9 +114,13 @@ export class DirectoryStore extends LockTable implements Store {
   readonly #continuing = new Set<SessionId>();
   /** For each lock, the time limit of its last renewal that had to wait for the journal. */
   readonly #renewing = new WeakMap<LockRequest, Task>();
+  readonly #reads = new WeakMap<SessionLocks, Reads>();
+  readonly #answer: DirectoryStoreOptions["answer"];
 
   /** Throws the errors of `arbiter`. */
-  constructor({ effects, clock, timers, limits, daemon, arbiter: makeArbiter }: DirectoryStoreOptions) {
+  constructor(
+    { effects, clock, timers, limits, daemon, answer, arbiter: makeArbiter }: DirectoryStoreOptions,
+  ) {
     const arbiter = makeArbiter({
       retry: (name, now) => table.retry(name, now),
       lose: (name, now) => table.lose(name, "store", now),
@@ -105,6 +128,7 @@ export class DirectoryStore extends LockTable implements Store {
       beforeTelling: (request, tell) => table.#saved ? table.#saved.beforeTelling(request, tell) : tell(),
       valueSet: (command, refusal) => table.valueSet(command, refusal),
       holderOf: (name) => table.#holderOf(name),
+      askerOf: (id) => table.sessions.get(id) ?? { id, account: "" },
       awaited: (name, mode, now) => table.awaited(name, mode, now),
     });
     super({ claims: arbiter, effects, timers, limits, epochMs: () => epochMsOf(clock) });
@@ -116,6 +140,7 @@ export class DirectoryStore extends LockTable implements Store {
     this.#timers = timers;
     this.#arbiter = arbiter;
     this.guarantee = arbiter.guarantee;
+    this.#answer = arbiter.guarantee === "nfs" ? answer : undefined;
   }
 
   /** Opens a directory on this machine. Throws a LedgerError when it is unusable. */
@@ -219,7 +244,9 @@ export class DirectoryStore extends LockTable implements Store {
 
   adoptSession(
     id: SessionId,
-    { isProven }: { readonly isProven: (digest: string, subject: string) => boolean },
+    { isProven, isWanted, account = "" }: Partial<Asker> & {
+      readonly isProven: (digest: string, subject: string) => boolean;
+    },
     done: (adopted: Adopted | undefined | Fault) => void,
   ): void {
     if (!this.#saved) return done(undefined);
@@ -228,7 +255,7 @@ export class DirectoryStore extends LockTable implements Store {
       return done({ code: "STORE_UNAVAILABLE", message });
     }
     this.#continuing.add(id);
-    this.#saved.take(id, isProven, (taken) => {
+    this.#saved.take({ id, account, isWanted }, isProven, (taken) => {
       const proceed = () => {
         this.#continuing.delete(id);
         if (taken && "saved" in taken) return this.#continue(id, taken, done);
@@ -412,7 +439,7 @@ export class DirectoryStore extends LockTable implements Store {
 
   who(session: SessionId, request: number, name: string, now: number): void {
     const meetings = meetingPoints(name);
-    this.#arbiter.look([name, ...meetings], now, (outsideOf) => {
+    const answer = this.#inTurn<Outsiders>(session, (outsideOf) => {
       const state = nameState(this.resources, name, WHO_PARTIES_MAX, this.#epochMs);
       const [own, atMeetings] = [outsideOf(name), meetings.map(outsideOf)];
       const fault = state.heldCount === 0 ? whyUnknown([own, ...atMeetings]) : undefined;
@@ -434,17 +461,45 @@ export class DirectoryStore extends LockTable implements Store {
         ...(paths.length > 0 ? { paths } : {}),
       });
     });
+    this.#arbiter.look([name, ...meetings], now, answer, session);
   }
 
   explain(session: SessionId, request: number, name: string, now: number): void {
     const names = this.#explain(name, () => NOTHING_OUTSIDE).map((explained) => explained.name);
     const own = [name, ...meetingPoints(name)];
-    this.#arbiter.look([...new Set([...own, ...names])], now, (outsideOf) => {
+    const answer = this.#inTurn<Outsiders>(session, (outsideOf) => {
       const explained = this.#explain(name, outsideOf);
       const fault = explained[0]?.heldCount === 0 ? whyUnknown(own.map(outsideOf)) : undefined;
       if (fault) this.#emit({ type: "refused", session, request, ...fault });
       else this.#emit({ type: "explained", session, request, names: explained });
     });
+    this.#arbiter.look([...new Set([...own, ...names])], now, answer, session);
+  }
+
+  /**
+   * Returns a callback that answers a read in a turn of its client, after its earlier ones. On NFS thousands
+   * may become ready at once, and each can take milliseconds.
+   */
+  #inTurn<T>(id: SessionId, answer: (found: T) => void): (found: T) => void {
+    const session = this.sessions.get(id);
+    if (!this.#answer || !session) return answer;
+    const reads = this.#reads.getOrInsert(session, { count: 0, last: Promise.resolve() });
+    const { promise, resolve } = Promise.withResolvers<T>();
+    const isWanted = () => this.sessions.get(id) === session && !this.#closed;
+    reads.count++;
+    reads.last = reads.last.then(async () => {
+      const found = await promise;
+      if (isWanted()) await this.#answer?.(id, () => isWanted() && answer(found));
+      reads.count--;
+    });
+    return resolve;
+  }
+
+  backlogOf(id: SessionId): Promise<void> | undefined {
+    const session = this.#arbiter.backlogOf && this.sessions.get(id);
+    if (!session) return undefined;
+    const reads = this.#reads.get(session);
+    return reads && reads.count >= READS_MAX ? reads.last : this.#arbiter.backlogOf?.(session);
   }
 
   override tellOfWaiters(id: SessionId): void {
@@ -457,10 +512,10 @@ export class DirectoryStore extends LockTable implements Store {
   }
 
   list(session: SessionId, request: number, query: ListQuery): void {
-    const answer = (left: LeftNames) => {
+    const answer = this.#inTurn<LeftNames>(session, (left) => {
       const page = listNames(this.resources, query, this.#epochMs, left);
       this.#emit({ type: "listed", session, request, ...page });
-    };
+    });
     if (this.#saved) this.#saved.left(answer);
     else answer(new Map());
   }

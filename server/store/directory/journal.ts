@@ -97,6 +97,14 @@ export function slotsOfJournals(directory: string, own?: number): ReadonlySet<nu
   return new Set(names.flatMap((match) => match && Number(match[2]) !== own ? Number(match[1]) : []));
 }
 
+/** The session in whose share of a worker's time something is done. */
+export interface Asker {
+  readonly id: string;
+  readonly account: string;
+  /** Returns false when the answer is of no use any more. */
+  readonly isWanted?: (() => boolean) | undefined;
+}
+
 /** A session with a grace, as a journal has it. Times are milliseconds since 1970. */
 export interface SavedSession {
   readonly client?: ClientProfile | undefined;
@@ -197,6 +205,7 @@ export interface SessionJournals {
     session: string,
     isProven: (saved: SavedSession) => boolean,
     proceed: (taken: TakenSession | Fault | undefined) => boolean,
+    asker?: Asker,
   ): void;
   /**
    * Calls `done` with the locks of dead daemons to which clients may come back, within the call or a second:
@@ -921,7 +930,7 @@ export class Journals implements SessionJournals {
     }
   }
 
-  /** Reads what was added since the last time. Returns false after an error: the rest may undo what was read. */
+  /** Reads what was added since the last time. False after an error: the rest may undo what was read. */
   #read(journal: DeadJournal): boolean {
     this.#followClock(journal);
     return this.#readPieces(journal.fd, journal.bytes, (text, end) => {

@@ -15,7 +15,7 @@ import type { SessionId, SessionTerms } from "../../lock/commands.ts";
 import { PRIVATE_DIRECTORY } from "./lock_files.ts";
 import type { LockRequest } from "../../lock/request.ts";
 import type { LeftNames } from "../store.ts";
-import type { Entry, SavedRequest, SavedSession, SessionJournals, TakenSession } from "./journal.ts";
+import type { Asker, Entry, SavedRequest, SavedSession, SessionJournals, TakenSession } from "./journal.ts";
 
 /** What saved sessions need. */
 export interface SavedSessionsOptions {
@@ -264,7 +264,7 @@ export class SavedSessions {
    * session stays where it is.
    */
   take(
-    id: SessionId,
+    asker: Asker,
     isProven: (digest: string, subject: string) => boolean,
     proceed: (taken: TakenSession | Fault | undefined) => boolean,
   ): void {
@@ -272,12 +272,12 @@ export class SavedSessions {
     const isIts = ({ graceMs, digest = "", subject = "" }: SavedSession) =>
       graceMs > 0 && isProven(digest, subject);
     const { journals } = this.#options;
-    journals.take(id, isIts, (taken) => {
+    journals.take(asker.id, isIts, (taken) => {
       const goesOn = proceed(taken);
       // Written down here before it is deleted there.
       if (taken) this.commit();
       return goesOn;
-    });
+    }, asker);
   }
 
   /** See {@link SessionJournals.left}. */

@@ -14,7 +14,7 @@ import type { Mode } from "../../../../client/protocol/modes.ts";
 import { assert } from "../../../base/assert.ts";
 import type { Clock } from "../../../base/clock.ts";
 import type { LeftNames } from "../../store.ts";
-import type { Entry, TakenSession } from "../journal.ts";
+import type { Asker, Entry, TakenSession } from "../journal.ts";
 import { fnv1a } from "../record.ts";
 
 /** One operation for a worker. */
@@ -234,7 +234,84 @@ export interface LanesOptions {
 /** Called with the result of an operation. */
 export type Answered = (answer: Answer, now: number) => void;
 
+/** Operations of clients wait here while a worker has so many. It stays busy, and soon gets to the next. */
+const SENT_MAX = 4;
+/** With so many operations of an account waiting for a lane, its sessions wait for their own. */
+const QUEUED_MAX = 8_192;
+
+/** An operation that waits for its lane. */
+interface Queued {
+  readonly operation: Operation;
+  readonly answered: Answered;
+  readonly asker: Asker;
+  /** The name with whose other operations it keeps its order. */
+  readonly name: string | undefined;
+  isSent: boolean;
+}
+
+/** The operations of a session in a queue, and what waits until they are sent. */
+interface SessionQueue {
+  readonly queued: Queued[];
+  backlog?: PromiseWithResolvers<void>;
+}
+
+/**
+ * Round robin between accounts, and in each between its sessions [P-86]. The operations on a name keep their
+ * order: one whose turn it is gives that to the earlier ones.
+ */
+class FairQueue {
+  readonly #accounts = new Map<string, { count: number; readonly sessions: Map<string, SessionQueue> }>();
+  readonly #names = new Map<string, Queued[]>();
+
+  get isEmpty(): boolean {
+    return this.#accounts.size === 0;
+  }
+
+  add(queued: Queued): void {
+    const account = this.#accounts.getOrInsertComputed(
+      queued.asker.account,
+      () => ({ count: 0, sessions: new Map() }),
+    );
+    account.count++;
+    account.sessions.getOrInsert(queued.asker.id, { queued: [] }).queued.push(queued);
+    if (queued.name !== undefined) this.#names.getOrInsert(queued.name, []).push(queued);
+  }
+
+  /** Removes the operation that is to be sent next. */
+  take(): Queued | undefined {
+    for (const [key, account] of this.#accounts) {
+      const [id, session] = account.sessions.entries().next().value as [string, SessionQueue];
+      const first = session.queued[0] as Queued;
+      const next = first.isSent ? undefined : this.#takeEarliest(first);
+      if (next) next.isSent = true;
+      for (; session.queued[0]?.isSent; account.count--) session.queued.shift();
+      account.sessions.delete(id);
+      this.#accounts.delete(key);
+      if (session.queued.length > 0) account.sessions.set(id, session);
+      else session.backlog?.resolve();
+      if (account.count > 0) this.#accounts.set(key, account);
+      if (next) return next;
+    }
+    return undefined;
+  }
+
+  #takeEarliest(queued: Queued): Queued | undefined {
+    if (queued.name === undefined) return queued;
+    const ofName = this.#names.get(queued.name);
+    if (ofName?.length === 1) this.#names.delete(queued.name);
+    return ofName?.shift();
+  }
+
+  backlogOf(asker: Asker): Promise<void> | undefined {
+    const account = this.#accounts.get(asker.account);
+    const session = account && account.count >= QUEUED_MAX ? account.sessions.get(asker.id) : undefined;
+    return session && (session.backlog ??= Promise.withResolvers<void>()).promise;
+  }
+}
+
 interface Lane {
+  readonly index: number;
+  readonly queue: FairQueue;
   /** Number of unanswered operations. */
   open: number;
   /** When it last answered or, if it was idle, when it got its next operation: monotonic milliseconds. */
@@ -267,7 +344,10 @@ export class Lanes {
   constructor(options: LanesOptions) {
     this.#options = options;
     const { courier, wake } = options;
-    this.#lanes = Array.from({ length: courier.lanes + 1 }, () => ({ open: 0, lastMs: 0, used: false }));
+    this.#lanes = Array.from(
+      { length: courier.lanes + 1 },
+      (_, index) => ({ index, queue: new FairQueue(), open: 0, lastMs: 0, used: false }),
+    );
     courier.onReply = (_lane, reply) => {
       this.#inbox.push(reply);
       if (this.#inbox.length === 1) wake();
@@ -303,10 +383,22 @@ export class Lanes {
     return fnv1a(bytes, 0, bytes.length) % this.#options.courier.lanes;
   }
 
-  /** Sends an operation. `answered` is called from {@link deliver}, once, if the server ever answers. */
-  send(index: number, operation: Operation, answered: Answered = () => {}): void {
+  /** See `Store.backlogOf`. */
+  backlogOf(asker: Asker): Promise<void> | undefined {
+    return this.#lanes.values().map(({ queue }) => queue.backlogOf(asker)).find(Boolean);
+  }
+
+  /**
+   * Sends an operation: in the turn of `asker`, or at once. `answered` is called from {@link deliver}, once,
+   * if the server ever answers; with `done` if it was not wanted any more in that turn.
+   */
+  send(index: number, operation: Operation, answered: Answered = () => {}, asker?: Asker): void {
     const lane = this.#lanes[index];
     assert(lane, "a lane is one of those that there are");
+    if (asker && (lane.open >= SENT_MAX || !lane.queue.isEmpty)) {
+      const name = "name" in operation && operation.op !== "look" ? operation.name : undefined;
+      return lane.queue.add({ operation, answered, asker, name, isSent: false });
+    }
     const now = this.#options.clock.now();
     if (lane.open++ === 0) lane.lastMs = now;
     if (this.#sent.size === 0) this.#lastMs = now;
@@ -327,7 +419,15 @@ export class Lanes {
         sent.lane.lastMs = this.#lastMs = now;
         this.#isDown = false;
         sent.answered(answer, now);
+        this.#sendQueued(sent.lane, now);
       }
+    }
+  }
+
+  #sendQueued(lane: Lane, now: number): void {
+    for (let next; lane.open < SENT_MAX && (next = lane.queue.take());) {
+      if (next.asker.isWanted?.() === false) next.answered({ type: "done" }, now);
+      else this.send(lane.index, next.operation, next.answered);
     }
   }
 
@@ -347,8 +447,12 @@ export class Lanes {
     courier.onReply = (_lane, { id }) => {
       if (open.delete(id) && open.size === 0) closed.resolve();
     };
-    this.#lanes.forEach(({ used }, index) => {
+    this.#lanes.forEach(({ used, queue }, index) => {
       if (!used) return;
+      // Releases were answered already. Questions and requests for locks will not be.
+      for (let next = queue.take(); next; next = queue.take()) {
+        if (!next.asker.isWanted && next.operation.op !== "admit") this.send(index, next.operation);
+      }
       open.add(++this.#lastId);
       courier.send(index, { id: this.#lastId, operation: { op: "close" } });
     });

@@ -28,13 +28,12 @@ import type { Clock } from "../../../base/clock.ts";
 import { Heap, type Task, type Timed } from "../../../base/deadlines.ts";
 import type { Log } from "../../../base/log.ts";
 import type { Admission, Candidate } from "../../../lock/claims.ts";
-import type { SetValue } from "../../../lock/commands.ts";
+import type { SessionId, SetValue } from "../../../lock/commands.ts";
 import { compatible, covers, coversAny, MODE_BIT, union as unionOfSet } from "../../../lock/mode.ts";
 import { type LockRequest, Place } from "../../../lock/request.ts";
 import {
   type Arbiter,
   type ArbiterHost,
-  type KnownLock,
   NFS_RETRY_MS_MAX,
   NFS_RETRY_MS_MIN,
   NFS_TURNS,
@@ -45,7 +44,7 @@ import {
   type Verdict,
 } from "../claims.ts";
 import type { LeftNames } from "../../store.ts";
-import type { Entry, SavedSession, SessionJournals, TakenSession } from "../journal.ts";
+import type { Asker, Entry, SavedSession, SessionJournals, TakenSession } from "../journal.ts";
 import { type Belief, silenceMsMax } from "./belief.ts";
 import { type Answer, type Answered, type Courier, Lanes, type Operation } from "./calls.ts";
 
@@ -208,6 +207,7 @@ export class NfsClaims implements Arbiter {
     // A stronger claim is kept until it is weakened explicitly.
     if (!covers(claim.wanted, union)) claim.wanted = union;
     claim.admissions++;
+    claim.asker = session;
     const tells = !claim.awaiting || now - claim.toldMs >= TELL_INTERVAL_MS;
     if (tells) claim.toldMs = now;
     const asked: Asked = { candidate, claim, epoch: claim.epoch };
@@ -310,6 +310,7 @@ export class NfsClaims implements Arbiter {
         const claim = this.#claim(name);
         claims.push(claim);
         claim.continuing++;
+        claim.asker = { id, account: saved.account ?? "" };
         claim.wanted = unionOf(claim.wanted, mode);
         open++;
         const { epoch } = claim;
@@ -485,7 +486,7 @@ export class NfsClaims implements Arbiter {
       const message = `Cannot set a value with ${command.lock}: it is lost`;
       const refusal = answer.type === "refused" ? answer.refusal : undefined;
       this.#host.valueSet(command, answer.type === "lost" ? { code: "NOT_HELD", message } : refusal);
-    });
+    }, this.#host.askerOf(command.session));
     return "later";
   }
 
@@ -497,7 +498,7 @@ export class NfsClaims implements Arbiter {
 
   verify(
     name: string,
-    { mode, token }: KnownLock,
+    { mode, token, request }: Place,
     now: number,
     answer: (verdict: Verdict, now: number) => void,
   ): void {
@@ -505,13 +506,16 @@ export class NfsClaims implements Arbiter {
     const finish = this.#ask<Verdict>(now, answer, { code: "STORE_UNAVAILABLE", message });
     const claim = this.#claim(name);
     this.#send(claim, { op: "verify", name, mode, token }, (found, then) => {
+      // Its time is over.
+      if (found.type === "done") return;
       if (found.type !== "verified") return finish(false, then);
       claim.provenMs = Math.max(claim.provenMs, found.provenMs);
       finish(found.held, then);
-    });
+    }, this.#impatient(request.session, now));
   }
 
-  look(names: readonly string[], now: number, done: (outside: Outsiders) => void): void {
+  look(names: readonly string[], now: number, done: (outside: Outsiders) => void, session: SessionId): void {
+    const asker = this.#impatient(this.#host.askerOf(session), now);
     const found = new Map<string, Outside>();
     const outsideOf = (name: string) =>
       found.get(name) ?? unknownOutside(name, "the file server does not answer");
@@ -528,8 +532,17 @@ export class NfsClaims implements Arbiter {
           found.set(name, claim.outside);
         }
         if (--open === 0) finish(undefined, now);
-      });
+      }, asker);
     }
+  }
+
+  /** Returns the asker of a question, which is not sent after its time. */
+  #impatient({ id, account }: Asker, now: number): Asker {
+    return { id, account, isWanted: () => this.#options.clock.now() < now + PATIENCE_MS };
+  }
+
+  backlogOf(asker: Asker): Promise<void> | undefined {
+    return this.#lanes.backlogOf(asker);
   }
 
   outsideHolder(name: string): Party | undefined {
@@ -619,7 +632,7 @@ export class NfsClaims implements Arbiter {
     return this.#known.getOrInsertComputed(name, () => new RemoteClaim(name, this.#lanes.laneOf(name)));
   }
 
-  #send(claim: RemoteClaim, operation: Operation, answered?: Answered): void {
+  #send(claim: RemoteClaim, operation: Operation, answered?: Answered, asker = claim.asker): void {
     claim.errands++;
     this.#lanes.send(claim.lane, operation, (answer, now) => {
       claim.errands--;
@@ -627,7 +640,7 @@ export class NfsClaims implements Arbiter {
       if (answer.type === "lost" && claim.given) this.#lose(claim, now);
       answered?.(answer, now);
       this.#forgetIfIdle(claim);
-    });
+    }, asker);
   }
 
   #forgetIfIdle(claim: RemoteClaim): void {
@@ -651,6 +664,9 @@ class RemoteJournals implements SessionJournals {
   #isSaving = false;
   #hasFailed = false;
   #isOutdated = false;
+  /** Who waits for the locks of dead daemons. */
+  readonly #lists = new Set<LeftAnswered>();
+  #isListing = false;
   /** Who waits for the changes that were sent, and who for those that are sent next. */
   #afterSent: (() => void)[] = [];
   readonly #afterNext: (() => void)[] = [];
@@ -731,13 +747,14 @@ class RemoteJournals implements SessionJournals {
     session: string,
     isProven: (saved: SavedSession) => boolean,
     proceed: (taken: TakenSession | Fault | undefined) => boolean,
+    asker?: Asker,
   ): void {
     const find = (isTaken: boolean, found: (session: TakenSession | Fault | undefined) => void) => {
       this.#lanes.send(COMMON_LANE, { op: "find", session, isTaken }, (answer) => {
         if (answer.type !== "refused") return found(answer.type === "found" ? answer.session : undefined);
         this.check();
         found(answer.refusal);
-      });
+      }, asker);
     };
     find(false, (found) => {
       if (!found || "code" in found) proceed(found);
@@ -747,9 +764,22 @@ class RemoteJournals implements SessionJournals {
   }
 
   left(done: (left: LeftNames) => void): void {
-    const finish = this.#inTime(done);
+    const finish = this.#inTime((left) => {
+      this.#lists.delete(finish);
+      done(left);
+    });
+    this.#lists.add(finish);
+    if (!this.#isListing) this.#list();
+  }
+
+  /** Reads the journals once for all who have asked so far. */
+  #list(): void {
+    const lists = [...this.#lists];
+    this.#isListing = lists.length > 0;
+    if (!this.#isListing) return;
     this.#lanes.send(COMMON_LANE, { op: "left" }, (answer, now) => {
-      finish(answer.type === "left" ? answer.left : new Map(), now);
+      for (const finish of lists) finish(answer.type === "left" ? answer.left : new Map(), now);
+      this.#list();
     });
   }
 
@@ -778,6 +808,8 @@ export class RemoteClaim implements Timed {
   /** The descriptor of its locks, while it is valid. */
   descriptor = -1;
   epoch = 0;
+  /** The session that asked for it last: its turns do the work that no request waits for. */
+  asker: Asker = { id: "", account: "" };
   /** Number of locks of a dead daemon that are being continued. */
   continuing = 0;
   /** Number of unanswered operations. */

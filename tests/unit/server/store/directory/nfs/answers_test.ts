@@ -4,6 +4,8 @@ import { deepEqual, equal, ok } from "node:assert/strict";
 import { AnswerBench as Bench, BELIEF, SESSION } from "../../../../../support/answer_bench.ts";
 import { StoreBench } from "../../../../../support/store_bench.ts";
 import { MODES } from "../../../../../../client/protocol/modes.ts";
+import type { Command, SessionId } from "../../../../../../server/lock/commands.ts";
+import type { DirectoryStore } from "../../../../../../server/store/directory/directory_store.ts";
 import { NFS_RETRY_MS_MAX } from "../../../../../../server/store/directory/claims.ts";
 import { silenceMsMax } from "../../../../../../server/store/directory/nfs/belief.ts";
 
@@ -24,6 +26,7 @@ Deno.test("what was asked for under a claim that is lost is not granted, though 
     bench.courier.find("await").lane,
     "the claim is dropped before it is asked for again, in the same lane",
   );
+  bench.courier.finishChores();
   bench.tick(100);
   bench.courier.answer("admit", bench.granted(3));
   bench.tick();
@@ -248,6 +251,7 @@ Deno.test("two waiters in compatible modes do not ask in turn for what another h
     let asked = 0;
     const answerAll = () => {
       for (; bench.open.includes("admit") && asked < 100; asked++) {
+        bench.courier.finishChores();
         bench.courier.answer("admit", { type: "outside" });
         bench.tick();
       }
@@ -314,4 +318,82 @@ Deno.test("a waiter for several names pauses between its tries, whichever mode h
       daemon.store.tick(bench.nowMs);
     }
   }
+});
+
+const LIST = { prefix: "", after: "", limit: 1, shows: () => true };
+/** Requests that cost a worker time, of a session that has the lock 1. */
+const FLOODS: Record<string, (store: DirectoryStore, command: Command) => void> = {
+  list: (store, { session, request }) => store.list(session, request, LIST),
+  who: (store, { session, request }) => store.who(session, request, "polite", 0),
+  verify: (store, command) => store.verify({ ...command, lock: 1 }, 0),
+  set: (store, command) => store.setValue({ ...command, lock: 1, value: "v" }),
+  acquire: (store, command) =>
+    store.acquire({ ...command, names: [`n${command.request}`], mode: "EX", waitMs: 0 }, 0),
+  resume: (store, { request }) =>
+    store.adoptSession(`r${request}` as SessionId, { account: "stranger", isProven: () => false }, () => {}),
+};
+
+for (const [what, ask] of Object.entries(FLOODS)) {
+  Deno.test(`[P-86] on NFS a grant does not wait for hundreds of ${what} requests of another session`, () => {
+    using bench = new StoreBench();
+    const daemon = bench.daemon({ over: "nfs", saves: true });
+    daemon.grant(1, "EX");
+    daemon.courier!.cutOff = true;
+    for (let request = 2; request < 300; request++) ask(daemon.store, { session: SESSION, request });
+    daemon.wait(1, "EX", { session: "polite", name: "polite", graceMs: 5_000 });
+    daemon.courier!.cutOff = false;
+    for (let step = 0; step < 15; step++) {
+      daemon.courier!.work(1);
+      daemon.store.tick(0);
+    }
+    ok(daemon.holds(1, "polite"));
+    daemon.work();
+    const answers = daemon.effects.filter((one) => one.type !== "refused" && one.session === SESSION);
+    equal(answers.length, what === "resume" ? 1 : 299);
+  });
+}
+
+Deno.test("[P-86] [I-11] on NFS a session with thousands of questions is not read, and late ones are not sent", async () => {
+  using bench = new StoreBench();
+  const daemon = bench.daemon({ over: "nfs" });
+  const { store, courier } = daemon;
+  daemon.grant(1, "EX");
+  daemon.grant(1, "EX", { session: "polite", name: "polite" });
+  for (let request = 2; !store.backlogOf(SESSION); request++) {
+    ok(request < 10_000);
+    store.verify({ session: SESSION, request, lock: 1 }, 0);
+  }
+  equal(store.backlogOf("polite" as SessionId), undefined);
+  const backlog = store.backlogOf(SESSION);
+  bench.nowMs += 1_000;
+  daemon.work();
+  await backlog;
+  ok(courier!.performed.filter(({ op }) => op === "verify").length < 10);
+  ok(daemon.holds(1));
+});
+
+Deno.test("[P-86] on NFS reads are answered one in each turn of their client", async () => {
+  using bench = new StoreBench();
+  const answered: number[] = [];
+  const answer = (_session: SessionId, work: () => void) => {
+    work();
+    answered.push(daemon.effects.splice(0).length);
+    return Promise.resolve();
+  };
+  const daemon = bench.daemon({ over: "nfs", saves: true, answer });
+  daemon.store.openSession(SESSION);
+  let asked = 0;
+  while (!daemon.store.backlogOf(SESSION) && asked < 10_000) daemon.store.list(SESSION, ++asked, LIST);
+  daemon.work();
+  await daemon.store.backlogOf(SESSION);
+  deepEqual(answered, Array(asked).fill(1));
+});
+
+Deno.test("on NFS a stop frees the names whose releases still wait for their worker", async () => {
+  using bench = new StoreBench();
+  const [one, other] = [bench.daemon({ over: "nfs" }), bench.daemon({ over: "nfs" })];
+  for (let lock = 1; lock < 10; lock++) one.grant(lock, "EX", { name: `n${lock}`, graceMs: 5_000 });
+  one.store.endSession(SESSION, 0);
+  await one.store.close();
+  for (let lock = 1; lock < 10; lock++) other.grant(lock, "EX", { name: `n${lock}` });
 });
