@@ -250,12 +250,21 @@ export class DirectoryStore extends LockTable implements Store {
     done: (adopted: Adopted | undefined | Fault) => void,
   ): void {
     if (!this.#saved) return done(undefined);
-    if (this.#continuing.has(id)) {
-      const message = "Cannot resume the session: an earlier request to do so is not answered yet";
-      return done({ code: "STORE_UNAVAILABLE", message });
-    }
-    this.#continuing.add(id);
-    this.#saved.take({ id, account, isWanted }, isProven, (taken) => {
+    const message = "Cannot resume the session: an earlier request to do so is not answered yet";
+    const refuse = () => done({ code: "STORE_UNAVAILABLE", message });
+    if (this.#continuing.has(id)) return refuse();
+    // Only a request with the secret keeps others out.
+    let isFirst = false;
+    const begin = (digest: string, subject: string) => {
+      isFirst = !this.#continuing.has(id) && isProven(digest, subject);
+      if (isFirst) this.#continuing.add(id);
+      return isFirst;
+    };
+    this.#saved.take({ id, account, isWanted }, begin, (taken) => {
+      if (!isFirst && (this.#continuing.has(id) || this.sessions.has(id))) {
+        refuse();
+        return false;
+      }
       const proceed = () => {
         this.#continuing.delete(id);
         if (taken && "saved" in taken) return this.#continue(id, taken, done);

@@ -2279,6 +2279,15 @@ onEach("a journal that cannot be written is told of until it can", (saves) => {
   equal(daemon.store.trouble, undefined);
 });
 
+Deno.test("[I-18] on NFS a resume with a wrong secret does not keep out that with the right one", () => {
+  using bench = new StoreBench();
+  const [one, other] = [bench.daemon(SAVES.NFS), bench.daemon(SAVES.NFS)];
+  one.grant(1, "EX", GRACED);
+  one.kill();
+  other.store.adoptSession("g" as SessionId, { isProven: () => false }, () => {});
+  deepEqual(other.adopt("g")?.lost, []);
+});
+
 Deno.test("a session that is being resumed on NFS is not resumed a second time meanwhile", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(SAVES.NFS), bench.daemon(SAVES.NFS)];

@@ -295,6 +295,7 @@ Deno.test("two waiters do not ask in turn when the one before them, in a stronge
   bench.store.cancel(SESSION, 99, 1, bench.nowMs);
   let asked = 0;
   for (; bench.open.includes("admit") && asked < 100; asked++) {
+    bench.courier.finishChores();
     bench.courier.answer("admit", { type: "outside" });
     bench.tick();
   }

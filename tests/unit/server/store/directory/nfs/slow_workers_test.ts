@@ -1,7 +1,8 @@
-// Two daemons on NFS whose workers go at different speeds, and that die between any two operations. The
+// Two daemons on NFS whose workers go at different speeds, whose calls fail, and that die at any time. The
 // judge knows only what clients were told: what one of them may believe in is given to no other.
 import { deepEqual, equal, ok } from "node:assert/strict";
 import type { Mode } from "../../../../../../client/protocol/modes.ts";
+import { ERRNO } from "../../../../../../ffi/errno.ts";
 import type { Effect, SessionId } from "../../../../../../server/lock/commands.ts";
 import { covers } from "../../../../../../server/lock/mode.ts";
 import { friends } from "../../../../../support/lock_model_parts.ts";
@@ -44,12 +45,14 @@ class Run implements Disposable {
   readonly #granted: { name: string; mode: Mode; token: number }[] = [];
   readonly #names: readonly [string, ...string[]];
   readonly #modes: readonly [Mode, ...Mode[]];
+  readonly #hasFaults: boolean;
   #id = 0;
   /** How many locks went on at another daemon. */
   continued = 0;
 
   constructor(seed: number) {
     this.#random = randomFrom(seed);
+    this.#hasFaults = seed % 2 === 0;
     this.#names = oneOf<[string, ...string[]]>(this.#random, [["b"], ["b", "c"], ["a", "b", "c"]]);
     this.#modes = oneOf<[Mode, ...Mode[]]>(this.#random, [["EX"], ["EX", "PR"], [
       "EX",
@@ -71,6 +74,7 @@ class Run implements Disposable {
     const what = this.#random(100);
     const client = this.#clients[this.#random(this.#clients.length)]!;
     if (what < 3) this.#kill(this.#anyDaemon());
+    else if (what < 5 && this.#hasFaults) this.#fail(this.#anyDaemon());
     else if (what < 16) this.#bench.nowMs += oneOf(this.#random, [1, 60, 300, 600]);
     else if (!client.daemon) this.#resume(client);
     else if (client.untilMs === Infinity && !client.asked) this.#ask(client, client.daemon);
@@ -81,6 +85,7 @@ class Run implements Disposable {
     for (let second = 0; second < 10; second++) {
       this.#bench.nowMs += 1_000;
       for (const daemon of this.#daemons.keys()) {
+        daemon.calls.heal();
         daemon.work();
         this.#tick(daemon);
       }
@@ -101,6 +106,11 @@ class Run implements Disposable {
     const daemon = this.#bench.daemon({ over: "nfs", saves: true, lanes: LANES });
     daemon.work();
     this.#daemons.set(daemon, Array.from({ length: LANES }, () => oneOf(this.#random, [1, 1, 2, 10])));
+  }
+
+  /** Has some calls in a row refused, as by a server whose export is gone for a moment. */
+  #fail({ calls }: BenchDaemon): void {
+    calls.fail({ errno: ERRNO.EACCES, from: 1 + this.#random(8), times: oneOf(this.#random, [1, 5, 30]) });
   }
 
   #kill(daemon: BenchDaemon): void {
@@ -127,7 +137,7 @@ class Run implements Disposable {
         this.#clients.splice(this.#clients.indexOf(client), 1);
         return this.#connect();
       }
-      ok(!("code" in adopted));
+      if ("code" in adopted) return void (client.daemon = undefined);
       const { locks, waiting } = store.holdingsOf(session);
       const kept = locks.find((one) => one.lock === lock?.id);
       if (!waiting.includes(client.asked?.request ?? 0)) client.asked = undefined;
