@@ -126,7 +126,8 @@ export function examineDirectory(options: ExaminationOptions): Finding[] {
 
 const SLEEPER = new Int32Array(new SharedArrayBuffer(4));
 const GIVE = "give it to the user that the daemon runs as";
-const LET_IN = `${GIVE}: chown -R USER DIRECTORY/; if a group shares it: usermod -aG GROUP USER`;
+const LET_IN =
+  `${GIVE}: chown -R USER DIRECTORY/ && chmod u+rwx DIRECTORY; if a group shares it: usermod -aG GROUP USER`;
 const ANOTHER = "name a directory with --directory";
 const ADVICE: { readonly [C in ErrnoClass]?: string } = {
   permission: LET_IN,
@@ -455,7 +456,7 @@ function tryRival(calls: FileCalls, fd: number, ask: () => RivalAnswer): Finding
 /** Most files that are opened: the daemon waits for this examination. */
 const FILES_MAX = 1_000;
 /** What no daemon can start without. */
-const NEEDED = ["ledger", "roster", "secret", ""].map((name) => `${PRIVATE_DIRECTORY}/${name}`);
+const NEEDED = ["./", ...["ledger", "roster", "secret", ""].map((name) => `${PRIVATE_DIRECTORY}/${name}`)];
 
 /**
  * Checks the owners of the directory and the files in it, and tries to open them. Root can open all files, so

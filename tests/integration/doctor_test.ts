@@ -185,7 +185,7 @@ for (const mode of [0o700, 0o755, 0o777]) {
       for (const { advice } of await troublesOfNobody(directory.path)) {
         const [command] = /\bch(?:own|grp|mod) [^;]*/.exec(advice ?? "") ?? [];
         ok(command, advice);
-        commands.add(command.replace("USER", String(NOBODY)).replace("DIRECTORY", directory.path));
+        commands.add(command.replace("USER", String(NOBODY)).replaceAll("DIRECTORY", directory.path));
       }
       equal(commands.size, 1, [...commands].join("\n"));
       ok((await new Deno.Command("sh", { args: ["-c", ...commands] }).output()).success);
@@ -244,7 +244,10 @@ Deno.test("root finds the files that are closed to the group for which it has ma
 
 Deno.test("root finds files and folders that a chmod has closed to the user or group of the directory", async () => {
   if (Deno.uid() !== 0) return console.log("not tried: only root can give files away");
-  const closings = [[".distrilock", 0o660], [".distrilock", 0o550], [".distrilock/ledger", 0o440]] as const;
+  const closings = [[".", 0o660], [".distrilock", 0o660], [".distrilock", 0o550], [
+    ".distrilock/ledger",
+    0o440,
+  ]] as const;
   for (const [uid, open] of [[NOBODY, 0o700], [0, 0o2770]] as const) {
     using directory = temporaryDirectory();
     const { path } = directory;

@@ -682,7 +682,7 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
   get trouble(): string | undefined {
     const count = this.#files.countForbidden();
     if (count > 0) {
-      return `${count} lock files belong to somebody else, distrilock doctor says how to chown them`;
+      return `${count} lock files are closed to this user, or their directory is: distrilock doctor says what to chown or chmod`;
     }
     const { cannotMake } = this.#files;
     return cannotMake && `the last new name was refused, as its file could not be written: ${cannotMake}`;
