@@ -797,8 +797,8 @@ export interface ArbiterHost {
   beforeTelling(request: LockRequest, tell: () => void): void;
   /** The `"later"` answer to a value. */
   valueSet(command: SetValue, refusal: Fault | undefined): void;
-  /** Returns a session with its account. */
-  askerOf(session: SessionId): Asker;
+  /** Returns a session with its account; undefined when it has ended. */
+  askerOf(session: SessionId): Asker | undefined;
   /** Returns a holder of the name here, for people at other daemons. */
   holderOf(name: string): HolderNote | undefined;
   /** Handles a request at another daemon that waits for a name in `mode`. */

@@ -128,7 +128,7 @@ export class DirectoryStore extends LockTable implements Store {
       beforeTelling: (request, tell) => table.#saved ? table.#saved.beforeTelling(request, tell) : tell(),
       valueSet: (command, refusal) => table.valueSet(command, refusal),
       holderOf: (name) => table.#holderOf(name),
-      askerOf: (id) => table.sessions.get(id) ?? { id, account: "" },
+      askerOf: (id) => table.sessions.get(id),
       awaited: (name, mode, now) => table.awaited(name, mode, now),
     });
     super({ claims: arbiter, effects, timers, limits, epochMs: () => epochMsOf(clock) });

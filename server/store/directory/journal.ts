@@ -101,6 +101,8 @@ export function slotsOfJournals(directory: string, own?: number): ReadonlySet<nu
 export interface Asker {
   readonly id: string;
   readonly account: string;
+  /** Such work has half of all turns, however many clients ask for locks. */
+  readonly isUrgent?: boolean;
   /** Returns false when the answer is of no use any more. */
   readonly isWanted?: (() => boolean) | undefined;
 }

@@ -239,6 +239,15 @@ const SENT_MAX = 4;
 /** With so many operations of an account waiting for a lane, its sessions wait for their own. */
 const QUEUED_MAX = 8_192;
 
+/** What is still sent at the end. The other operations would only delay the unlocking. */
+const BEFORE_CLOSE: ReadonlySet<Operation["op"]> = new Set([
+  "value",
+  "close-value",
+  "settle",
+  "drop",
+  "calm",
+]);
+
 /** An operation that waits for its lane. */
 interface Queued {
   readonly operation: Operation;
@@ -255,20 +264,25 @@ interface SessionQueue {
   backlog?: PromiseWithResolvers<void>;
 }
 
+/** The queues of each account, and how many operations they have, in the order of their turns. */
+type Accounts = Map<string, { count: number; readonly sessions: Map<string, SessionQueue> }>;
+
 /**
  * Round robin between accounts, and in each between its sessions [P-86]. The operations on a name keep their
  * order: one whose turn it is gives that to the earlier ones.
  */
 class FairQueue {
-  readonly #accounts = new Map<string, { count: number; readonly sessions: Map<string, SessionQueue> }>();
+  readonly #ordinary: Accounts = new Map();
+  readonly #urgent: Accounts = new Map();
+  #turns = 0;
   readonly #names = new Map<string, Queued[]>();
 
   get isEmpty(): boolean {
-    return this.#accounts.size === 0;
+    return this.#ordinary.size + this.#urgent.size === 0;
   }
 
   add(queued: Queued): void {
-    const account = this.#accounts.getOrInsertComputed(
+    const account = (queued.asker.isUrgent ? this.#urgent : this.#ordinary).getOrInsertComputed(
       queued.asker.account,
       () => ({ count: 0, sessions: new Map() }),
     );
@@ -279,17 +293,22 @@ class FairQueue {
 
   /** Removes the operation that is to be sent next. */
   take(): Queued | undefined {
-    for (const [key, account] of this.#accounts) {
+    const urgent = this.#turns++ % 2 === 0 ? this.#takeFrom(this.#urgent) : undefined;
+    return urgent ?? this.#takeFrom(this.#ordinary) ?? this.#takeFrom(this.#urgent);
+  }
+
+  #takeFrom(accounts: Accounts): Queued | undefined {
+    for (const [key, account] of accounts) {
       const [id, session] = account.sessions.entries().next().value as [string, SessionQueue];
       const first = session.queued[0] as Queued;
       const next = first.isSent ? undefined : this.#takeEarliest(first);
       if (next) next.isSent = true;
       for (; session.queued[0]?.isSent; account.count--) session.queued.shift();
       account.sessions.delete(id);
-      this.#accounts.delete(key);
+      accounts.delete(key);
       if (session.queued.length > 0) account.sessions.set(id, session);
       else session.backlog?.resolve();
-      if (account.count > 0) this.#accounts.set(key, account);
+      if (account.count > 0) accounts.set(key, account);
       if (next) return next;
     }
     return undefined;
@@ -303,7 +322,7 @@ class FairQueue {
   }
 
   backlogOf(asker: Asker): Promise<void> | undefined {
-    const account = this.#accounts.get(asker.account);
+    const account = this.#ordinary.get(asker.account);
     const session = account && account.count >= QUEUED_MAX ? account.sessions.get(asker.id) : undefined;
     return session && (session.backlog ??= Promise.withResolvers<void>()).promise;
   }
@@ -449,9 +468,10 @@ export class Lanes {
     };
     this.#lanes.forEach(({ used, queue }, index) => {
       if (!used) return;
-      // Releases were answered already. Questions and requests for locks will not be.
       for (let next = queue.take(); next; next = queue.take()) {
-        if (!next.asker.isWanted && next.operation.op !== "admit") this.send(index, next.operation);
+        if (BEFORE_CLOSE.has(next.operation.op) && next.asker.isWanted?.() !== false) {
+          this.send(index, next.operation);
+        }
       }
       open.add(++this.#lastId);
       courier.send(index, { id: this.#lastId, operation: { op: "close" } });

@@ -71,6 +71,7 @@ const TROUBLE_MS = 60_000;
 /** The lane that writes the roster and the journal. */
 const COMMON_LANE = 0;
 
+const NOBODY: Asker = { id: "", account: "" };
 const UNANSWERED: Fault = {
   code: "STORE_UNAVAILABLE",
   message: "Cannot lock: the file server does not answer",
@@ -143,7 +144,7 @@ export class NfsClaims implements Arbiter {
   #lost = 0;
   /** While a session enters the table: its places that a worker has proven, and their epochs. */
   #proven: ReadonlyMap<string, number> | undefined;
-  #closed: Promise<void> | undefined;
+  #isClosing = false;
 
   constructor(options: NfsClaimsOptions, host: ArbiterHost) {
     this.#options = options;
@@ -231,11 +232,15 @@ export class NfsClaims implements Arbiter {
     this.#send(claim, { op: "admit", name, mode, union, graceMs, tells, competes }, (answer) => {
       const isGranted = this.#asked.has(asked) && typeof this.#judge(asked, answer) === "number";
       // Now, and only now: while the journal is written the claim may be lost, or get a newer value.
-      if (isGranted && answer.type === "granted") this.#believe(claim, answer);
+      if (isGranted && answer.type === "granted") this.#believe(claim, answer, session);
       const isLast = !(candidate instanceof Place) ||
         (!candidate.orphan && request.places.every((place) => place === candidate || !place.asked));
       if (isGranted && isLast) this.#host.beforeTelling(request, () => finish(answer));
       else finish(answer);
+    }, {
+      id: session.id,
+      account: session.account,
+      isWanted: () => !(candidate instanceof Place && candidate.orphan),
     });
     return "later";
   }
@@ -275,7 +280,8 @@ export class NfsClaims implements Arbiter {
     return this.#lasts(candidate, answer.provenMs) ? answer.token : UNANSWERED;
   }
 
-  #believe(claim: RemoteClaim, answer: Extract<Answer, { type: "granted" }>): void {
+  #believe(claim: RemoteClaim, answer: Extract<Answer, { type: "granted" }>, holder: Asker): void {
+    if (!claim.given) claim.holder = holder;
     claim.provenMs = Math.max(claim.provenMs, answer.provenMs);
     claim.descriptor = answer.descriptor;
     // NL claims nothing, and a request may have been given up while the worker was busy.
@@ -291,6 +297,7 @@ export class NfsClaims implements Arbiter {
     const proven = new Map<string, number>();
     // The last daemon may still be closing its files. The other locks need the rest of the grace.
     const untilMs = this.#options.clock.now() + saved.graceMs / 2;
+    const asker = { id, account: saved.account ?? "" };
     let open = 1;
     const finish = () => {
       if (--open > 0) return;
@@ -310,14 +317,17 @@ export class NfsClaims implements Arbiter {
         const claim = this.#claim(name);
         claims.push(claim);
         claim.continuing++;
-        claim.asker = { id, account: saved.account ?? "" };
+        claim.asker = asker;
         claim.wanted = unionOf(claim.wanted, mode);
         open++;
         const { epoch } = claim;
         const graceMs = Math.max(saved.graceMs, atLeastMs);
         const runs = [run, ...saved.earlierRuns ?? []];
         const ask = () =>
-          this.#send(claim, { op: "reclaim", name, mode, graceMs, token, valueOpen, runs }, heard);
+          this.#send(claim, { op: "reclaim", name, mode, graceMs, token, valueOpen, runs }, heard, {
+            ...asker,
+            isUrgent: true,
+          });
         const heard: Answered = (answer, now) => {
           if (answer.type === "refused" && now < untilMs) {
             return this.#tasks.add({
@@ -327,7 +337,7 @@ export class NfsClaims implements Arbiter {
             });
           }
           if (answer.type === "granted" && claim.epoch === epoch) {
-            this.#believe(claim, answer);
+            this.#believe(claim, answer, asker);
             proven.set(`${lock} ${name}`, epoch);
           }
           finish();
@@ -369,7 +379,7 @@ export class NfsClaims implements Arbiter {
     const claim = this.#known.get(name);
     // What is being continued is not in the lock table yet.
     if (!claim || claim.wanted === union || claim.continuing > 0) return;
-    this.#send(claim, { op: "settle", name, union });
+    this.#free(claim, { op: "settle", name, union });
     claim.wanted = union;
     if (union === "NL") claim.given = false;
   }
@@ -393,10 +403,15 @@ export class NfsClaims implements Arbiter {
       if (!claim.beating && boot >= claim.provenMs + beatMs) due.push(claim);
     }
     this.#endDueMs = now + this.#endMs - boot;
-    for (let from = 0; from < due.length; from += BEAT_MAX) this.#beat(due.slice(from, from + BEAT_MAX));
+    // If there are more names than can be proven in time, the sessions with the most lose theirs.
+    for (const [holder, own] of Map.groupBy(due, ({ holder }) => holder)) {
+      for (let from = 0; from < own.length; from += BEAT_MAX) {
+        this.#beat(own.slice(from, from + BEAT_MAX), holder);
+      }
+    }
   }
 
-  #beat(due: readonly RemoteClaim[]): void {
+  #beat(due: readonly RemoteClaim[], holder: Asker): void {
     const epochs = due.map(({ epoch }) => epoch);
     for (const claim of due) claim.beating = true;
     const descriptors = due.map(({ descriptor }) => descriptor);
@@ -410,7 +425,7 @@ export class NfsClaims implements Arbiter {
         if (proof === "lost") this.#lose(claim, now);
         else if (typeof proof === "number") claim.provenMs = Math.max(claim.provenMs, proof);
       });
-    });
+    }, holder);
   }
 
   /** Returns when the claim expires: milliseconds since the start of the machine. */
@@ -425,7 +440,7 @@ export class NfsClaims implements Arbiter {
     claim.wanted = "NL";
     claim.given = false;
     claim.provenMs = -Infinity;
-    this.#send(claim, { op: "drop", name: claim.name });
+    this.#free(claim, { op: "drop", name: claim.name });
     this.#host.lose(claim.name, now);
   }
 
@@ -482,18 +497,24 @@ export class NfsClaims implements Arbiter {
   }
 
   setValue(command: SetValue, name: string): "later" {
-    this.#send(this.#claim(name), { op: "value", name, text: command.value }, (answer) => {
+    const claim = this.#claim(name);
+    claim.lastSet = command;
+    const { id, account } = this.#host.askerOf(command.session) ?? NOBODY;
+    // When nobody hears the answers, only the last value matters.
+    const isWanted = () =>
+      claim.lastSet === command || (!this.#isClosing && this.#host.askerOf(command.session) !== undefined);
+    this.#send(claim, { op: "value", name, text: command.value }, (answer) => {
       const message = `Cannot set a value with ${command.lock}: it is lost`;
       const refusal = answer.type === "refused" ? answer.refusal : undefined;
       this.#host.valueSet(command, answer.type === "lost" ? { code: "NOT_HELD", message } : refusal);
-    }, this.#host.askerOf(command.session));
+    }, { id, account, isWanted });
     return "later";
   }
 
   closeValue(name: string, how: "released" | "died"): void {
     const claim = this.#known.get(name);
     // Sent at once: the next request may be admitted before the claim is weakened.
-    if (claim) this.#send(claim, { op: "close-value", name, how });
+    if (claim) this.#free(claim, { op: "close-value", name, how });
   }
 
   verify(
@@ -515,7 +536,7 @@ export class NfsClaims implements Arbiter {
   }
 
   look(names: readonly string[], now: number, done: (outside: Outsiders) => void, session: SessionId): void {
-    const asker = this.#impatient(this.#host.askerOf(session), now);
+    const asker = this.#impatient(this.#host.askerOf(session) ?? NOBODY, now);
     const found = new Map<string, Outside>();
     const outsideOf = (name: string) =>
       found.get(name) ?? unknownOutside(name, "the file server does not answer");
@@ -604,11 +625,8 @@ export class NfsClaims implements Arbiter {
     if (wasDown && !this.#lanes.down) log.info("store.back");
   }
 
-  close(): Promise<void> {
-    return this.#closed ??= this.#close();
-  }
-
-  async #close(): Promise<void> {
+  async close(): Promise<void> {
+    this.#isClosing = true;
     let patience: ReturnType<typeof setTimeout> | undefined;
     // The workers unlock side by side. At the end of the process the kernel closes one file after the other.
     const patienceMs = CLOSING_MS + (this.available ? this.size * CLOSING_NAME_MS : 0);
@@ -643,7 +661,15 @@ export class NfsClaims implements Arbiter {
     }, asker);
   }
 
+  /** Sends an operation that other hosts wait for. Each name has its own turns, apart from all resumes. */
+  #free(claim: RemoteClaim, operation: Operation): void {
+    const asker = { id: claim.name, account: `releases of ${claim.asker.account}`, isUrgent: true };
+    this.#send(claim, operation, undefined, asker);
+  }
+
   #forgetIfIdle(claim: RemoteClaim): void {
+    // It may be forgotten already, and its name asked for again.
+    if (this.#known.get(claim.name) !== claim) return;
     const { name, wanted, errands, awaiting, heapIndex, unnoted, continuing, attempts } = claim;
     const isUsed = wanted !== "NL" || errands + continuing + claim.admissions > 0 || attempts?.size;
     if (!isUsed && !awaiting && heapIndex === -1 && !unnoted) this.#known.delete(name);
@@ -754,7 +780,7 @@ class RemoteJournals implements SessionJournals {
         if (answer.type !== "refused") return found(answer.type === "found" ? answer.session : undefined);
         this.check();
         found(answer.refusal);
-      }, asker);
+      }, asker && { ...asker, isUrgent: true });
     };
     find(false, (found) => {
       if (!found || "code" in found) proceed(found);
@@ -809,7 +835,11 @@ export class RemoteClaim implements Timed {
   descriptor = -1;
   epoch = 0;
   /** The session that asked for it last: its turns do the work that no request waits for. */
-  asker: Asker = { id: "", account: "" };
+  asker: Asker = NOBODY;
+  /** The session of the first grant under it: its turns do the heartbeats. */
+  holder: Asker = NOBODY;
+  /** The last request to set its value. */
+  lastSet: SetValue | undefined;
   /** Number of locks of a dead daemon that are being continued. */
   continuing = 0;
   /** Number of unanswered operations. */

@@ -2,7 +2,7 @@
 // answered, and when.
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { AnswerBench as Bench, BELIEF, SESSION } from "../../../../../support/answer_bench.ts";
-import { StoreBench } from "../../../../../support/store_bench.ts";
+import { type BenchDaemon, StoreBench } from "../../../../../support/store_bench.ts";
 import { MODES } from "../../../../../../client/protocol/modes.ts";
 import type { Command, SessionId } from "../../../../../../server/lock/commands.ts";
 import type { DirectoryStore } from "../../../../../../server/store/directory/directory_store.ts";
@@ -397,4 +397,72 @@ Deno.test("on NFS a stop frees the names whose releases still wait for their wor
   one.store.endSession(SESSION, 0);
   await one.store.close();
   for (let lock = 1; lock < 10; lock++) other.grant(lock, "EX", { name: `n${lock}` });
+});
+
+/** Lets the worker perform so many operations, each in `ms` milliseconds. */
+function perform(bench: StoreBench, daemon: BenchDaemon, count: number, ms = 0): void {
+  daemon.courier!.cutOff = false;
+  for (let step = 0; step < count; step++) {
+    daemon.courier!.work(1);
+    daemon.store.tick(bench.nowMs += ms);
+  }
+}
+
+Deno.test("[I-18] [P-86] on NFS a resume does not wait for the requests of a hundred other clients", () => {
+  using bench = new StoreBench();
+  const [one, other] = [
+    bench.daemon({ over: "nfs", saves: true }),
+    bench.daemon({ over: "nfs", saves: true }),
+  ];
+  for (let lock = 1; lock <= 10; lock++) one.grant(lock, "EX", { name: `n${lock}`, graceMs: 5_000 });
+  one.kill();
+  other.courier!.cutOff = true;
+  for (let index = 0; index < 100; index++) {
+    other.wait(1, "CR", { session: `s${index}`, account: `${index}` });
+  }
+  other.adopt();
+  perform(bench, other, 50);
+  equal(other.store.countsOf(SESSION).locks, 10);
+});
+
+Deno.test("[I-14] [P-86] on NFS a release does not wait for a session that has shared the name", () => {
+  using bench = new StoreBench();
+  const daemon = bench.daemon({ over: "nfs" });
+  daemon.grant(1, "PR", { session: "polite" });
+  daemon.grant(1, "EX", { name: "own" });
+  daemon.grant(2, "PR");
+  daemon.release(2);
+  for (let request = 3; request < 300; request++) FLOODS.set!(daemon.store, { session: SESSION, request });
+  daemon.store.endSession("polite" as SessionId, 0);
+  perform(bench, daemon, 10);
+  bench.daemon({ over: "nfs" }).grant(1, "EX");
+});
+
+for (const end of ["session", "daemon"]) {
+  Deno.test(`[P-86] on NFS only the last value of a session's backlog is written when the ${end} ends`, async () => {
+    using bench = new StoreBench();
+    const daemon = bench.daemon({ over: "nfs" });
+    daemon.grant(1, "EX");
+    for (let request = 2; request <= 300; request += 2) {
+      daemon.store.setValue({ session: SESSION, request, lock: 1, value: `${request}` });
+      FLOODS.acquire!(daemon.store, { session: SESSION, request: request + 1 });
+    }
+    if (end === "session") daemon.end();
+    else await daemon.store.close();
+    ok(daemon.courier!.performed.filter(({ op }) => op === "value" || op === "admit").length < 10);
+    const next = bench.daemon({ over: "nfs" });
+    next.grant(1, "EX");
+    equal(next.grants()[0]?.value?.text, "300");
+  });
+}
+
+Deno.test("[I-6] [P-86] on NFS a client with more names than can be proven costs no other its lock", () => {
+  using bench = new StoreBench();
+  const daemon = bench.daemon({ over: "nfs" });
+  for (let lock = 1; lock < 700; lock++) daemon.grant(lock, "CR", { name: `n${lock}` });
+  daemon.grant(1, "EX", { session: "polite", account: "polite" });
+  bench.pass(1_000);
+  perform(bench, daemon, 25, 400);
+  ok(daemon.store.countsOf(SESSION).locks < 699);
+  ok(daemon.holds(1, "polite"));
 });
