@@ -378,7 +378,8 @@ export class Client extends Requester implements AsyncDisposable {
 
   /**
    * Returns the time by the clock of the daemon, in milliseconds since 1970: count the age of a lock by it,
-   * since the clocks of hosts differ. Undefined when the daemon does not tell.
+   * since the clocks of hosts differ. Undefined when the daemon does not tell. If that clock is set, this
+   * follows with the next heartbeat.
    *
    * ```ts ignore
    * const { held } = await client.who("invoice/42");

@@ -9,7 +9,7 @@
  * @module
  */
 import { ERRNO, type ErrnoClass, errnoClass, errnoName, lockRefused } from "../../ffi/errno.ts";
-import { type FileCalls, LOCK_TO_END, LOCK_UNLOCK, LOCK_WRITE } from "../../ffi/file_calls.ts";
+import { emptyStatus, type FileCalls, LOCK_TO_END, LOCK_UNLOCK, LOCK_WRITE } from "../../ffi/file_calls.ts";
 import { descriptorLimit, type KernelTextCalls, type Libc, type LimitCalls } from "../../ffi/libc.ts";
 import { SYSTEM_CLOCK } from "../base/clock.ts";
 import { type Limits, LimitsError, planDescriptors } from "../base/limits.ts";
@@ -466,15 +466,23 @@ function tryOwners(calls: ExaminationCalls, directory: string): Finding[] {
   const own = Deno.statSync(directory);
   const lockFiles = calls.list(directory).take(FILES_MAX).filter((name) => name.endsWith(".lck"));
   const paths = [...NEEDED, `${PRIVATE_DIRECTORY}/${ENDED}`, ...journalsIn(directory), ...lockFiles];
+  const [status, irregular] = [emptyStatus(), new Array<string>()];
   const closed = paths.filter((path) => {
     const fd = calls.open(`${directory}/${path}`, "existing");
+    const isNoFile = fd >= 0
+      ? calls.status(fd, status) >= 0 && !status.regular
+      : -fd === ERRNO.EISDIR || -fd === ERRNO.ELOOP;
+    if (isNoFile && path.endsWith(".lck")) irregular.push(path);
     if (fd >= 0) calls.close(fd);
     else if (-fd !== ERRNO.EISDIR) return errnoClass(-fd) === "permission" && -fd !== ERRNO.EROFS;
     const isForGroup = own.gid !== 0 && ((own.mode ?? 0) & 0o022) === 0o020;
     return (own.uid !== 0 || isForGroup) && !isOpenTo(own, `${directory}/${path}`);
   });
   const isOutsider = closed.some((path) => isOpenTo(own, `${directory}/${path}`, { asOwner: false }));
-  return judgeOwners(directory, own, { closed, isOutsider });
+  const found = judgeOwners(directory, own, { closed, isOutsider });
+  if (irregular.length === 0) return found;
+  const text = `${irregular.length} are no regular files, as ${irregular[0]}: their names cannot be locked`;
+  return [...found, findings("lock files").warn(text, "move them out of the directory")];
 }
 
 /** Lists the journals of sessions; none if their folder cannot be read, which is found by itself. */

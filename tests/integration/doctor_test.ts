@@ -262,6 +262,14 @@ Deno.test("root finds files and folders that a chmod has closed to the user or g
   }
 });
 
+Deno.test("doctor finds a folder, a link and a pipe in the places of lock files", async () => {
+  using directory = temporaryDirectory();
+  const args = ["-c", "mkdir a.lck && ln -s nowhere b.lck && mkfifo c.lck && touch d.lck"];
+  await new Deno.Command("sh", { args, cwd: directory.path }).output();
+  const { stdout } = await run(["-A"], ["doctor", "--directory", directory.path]);
+  match(stdout, /3 are no regular files, as [abc]\.lck/);
+});
+
 Deno.test("a folder for ended runs that belongs to root is found", async () => {
   if (Deno.uid() !== 0) return console.log("not tried: only root can give files away");
   using directory = temporaryDirectory();

@@ -281,7 +281,7 @@ export class NfsClaims implements Arbiter {
   }
 
   #believe(claim: RemoteClaim, answer: Extract<Answer, { type: "granted" }>, holder: Asker): void {
-    if (!claim.given) claim.holder = holder;
+    if (!claim.given) claim.account = holder.account;
     claim.provenMs = Math.max(claim.provenMs, answer.provenMs);
     claim.descriptor = answer.descriptor;
     // NL claims nothing, and a request may have been given up while the worker was busy.
@@ -295,8 +295,13 @@ export class NfsClaims implements Arbiter {
   prepare(id: string, { saved, run, requests }: TakenSession, done: () => void): void {
     const claims: RemoteClaim[] = [];
     const proven = new Map<string, number>();
-    // The last daemon may still be closing its files. The other locks need the rest of the grace.
-    const untilMs = this.#options.clock.now() + saved.graceMs / 2;
+    // The last daemon may still be closing its files. But nothing is renewed meanwhile.
+    const held = requests.values().filter(({ places }) => places[0]?.token !== 0);
+    const patienceMs = held.reduce(
+      (ms, { ttlMs }) => Math.min(ms, (ttlMs ?? Infinity) / 4),
+      saved.graceMs / 2,
+    );
+    const untilMs = this.#options.clock.now() + patienceMs;
     const asker = { id, account: saved.account ?? "" };
     let open = 1;
     const finish = () => {
@@ -350,9 +355,10 @@ export class NfsClaims implements Arbiter {
 
   reclaim(place: Place): boolean {
     const claim = this.#known.get(place.resource.name);
+    // Any valid proof will do: it is younger than all that the last daemon has vouched for.
     return claim !== undefined && (claim.given || place.mode === "NL") &&
       this.#proven?.get(`${place.request.id} ${claim.name}`) === claim.epoch &&
-      this.#lasts(place, claim.provenMs);
+      this.endOf(claim) > this.#options.bootMs();
   }
 
   /**
@@ -403,15 +409,16 @@ export class NfsClaims implements Arbiter {
       if (!claim.beating && boot >= claim.provenMs + beatMs) due.push(claim);
     }
     this.#endDueMs = now + this.#endMs - boot;
-    // If there are more names than can be proven in time, the sessions with the most lose theirs.
-    for (const [holder, own] of Map.groupBy(due, ({ holder }) => holder)) {
+    // If there are more names than can be proven in time, the accounts with the most lose theirs.
+    // Not by sessions: a turn would prove 32 names of a large one, and one of many small ones.
+    for (const [account, own] of Map.groupBy(due, ({ account }) => account)) {
       for (let from = 0; from < own.length; from += BEAT_MAX) {
-        this.#beat(own.slice(from, from + BEAT_MAX), holder);
+        this.#beat(own.slice(from, from + BEAT_MAX), account);
       }
     }
   }
 
-  #beat(due: readonly RemoteClaim[], holder: Asker): void {
+  #beat(due: readonly RemoteClaim[], account: string): void {
     const epochs = due.map(({ epoch }) => epoch);
     for (const claim of due) claim.beating = true;
     const descriptors = due.map(({ descriptor }) => descriptor);
@@ -419,13 +426,13 @@ export class NfsClaims implements Arbiter {
       const proofs = answer.type === "beaten" ? answer.proofs : [];
       due.forEach((claim, index) => {
         claim.beating = false;
-        // The claim is unused, or was lost and requested again.
-        if (!claim.given || claim.epoch !== epochs[index]) return;
+        // The claim is unused, or was lost or closed, and requested again.
+        if (!claim.given || claim.epoch !== epochs[index] || claim.descriptor !== descriptors[index]) return;
         const proof = proofs[index];
         if (proof === "lost") this.#lose(claim, now);
         else if (typeof proof === "number") claim.provenMs = Math.max(claim.provenMs, proof);
       });
-    }, holder);
+    }, { id: "", account });
   }
 
   /** Returns when the claim expires: milliseconds since the start of the machine. */
@@ -836,8 +843,8 @@ export class RemoteClaim implements Timed {
   epoch = 0;
   /** The session that asked for it last: its turns do the work that no request waits for. */
   asker: Asker = NOBODY;
-  /** The session of the first grant under it: its turns do the heartbeats. */
-  holder: Asker = NOBODY;
+  /** The account of the first grant under it: its turns do the heartbeats. */
+  account = "";
   /** The last request to set its value. */
   lastSet: SetValue | undefined;
   /** Number of locks of a dead daemon that are being continued. */

@@ -6,6 +6,7 @@ import { type BenchDaemon, StoreBench } from "../../../../../support/store_bench
 import { MODES } from "../../../../../../client/protocol/modes.ts";
 import type { Command, SessionId } from "../../../../../../server/lock/commands.ts";
 import type { DirectoryStore } from "../../../../../../server/store/directory/directory_store.ts";
+import { LOCK_TO_END, LOCK_WRITE } from "../../../../../../ffi/file_calls.ts";
 import { NFS_RETRY_MS_MAX } from "../../../../../../server/store/directory/claims.ts";
 import { silenceMsMax } from "../../../../../../server/store/directory/nfs/belief.ts";
 
@@ -465,4 +466,54 @@ Deno.test("[I-6] [P-86] on NFS a client with more names than can be proven costs
   perform(bench, daemon, 25, 400);
   ok(daemon.store.countsOf(SESSION).locks < 699);
   ok(daemon.holds(1, "polite"));
+});
+
+Deno.test("[I-6] [P-86] on NFS many sessions with one name keep it beside a session with hundreds", () => {
+  for (const account of ["", "other"]) {
+    using bench = new StoreBench();
+    const daemon = bench.daemon({ over: "nfs" });
+    for (let lock = 1; lock <= 350; lock++) daemon.grant(lock, "CR", { name: `n${lock}` });
+    for (let index = 0; index < 50; index++) {
+      daemon.grant(1, "CR", { name: `m${index}`, session: `s${index}`, account });
+    }
+    bench.pass(1_000);
+    while (bench.nowMs < 30_000) {
+      const last = daemon.courier!.work(1) ? daemon.courier!.performed.at(-1) : undefined;
+      daemon.store.tick(bench.nowMs += 10 * (last?.op === "beat" ? last.descriptors.length : 1));
+    }
+    equal(daemon.store.lockCount, 400);
+  }
+});
+
+Deno.test("[I-18] [P-18] on NFS a slow resume keeps the locks that were proven first, and vouches for less", () => {
+  using bench = new StoreBench();
+  const [one, other] = [
+    bench.daemon({ over: "nfs", saves: true }),
+    bench.daemon({ over: "nfs", saves: true }),
+  ];
+  bench.pass(1);
+  for (const lock of [1, 2]) one.grant(lock, "EX", { name: `n${lock}`, graceMs: 5_000 });
+  one.kill();
+  other.store.adoptSession(SESSION, { isProven: () => true }, () => {});
+  perform(bench, other, 3);
+  perform(bench, other, 1, 4_000);
+  equal(other.store.countsOf(SESSION).locks, 2);
+  equal(other.store.validForMs(SESSION, bench.nowMs), BELIEF.believedMs - 4_000);
+});
+
+Deno.test("[I-18] on NFS a name that another program has taken lets no other lock of a resume expire", () => {
+  using bench = new StoreBench();
+  const [one, other] = [
+    bench.daemon({ over: "nfs", saves: true }),
+    bench.daemon({ over: "nfs", saves: true }),
+  ];
+  one.grant(1, "EX", { graceMs: 5_000 });
+  one.store.acquire({ session: SESSION, request: 2, names: ["job"], mode: "EX", waitMs: 0, ttlMs: 2_000 }, 0);
+  one.work();
+  one.kill();
+  const { calls } = bench.daemon({ over: "nfs" });
+  calls.tryLock(calls.open(bench.path("x.lck"), "existing"), LOCK_WRITE, 0, LOCK_TO_END);
+  other.adopt();
+  bench.pass(1_000);
+  deepEqual([other.holds(1), other.holds(2)], [false, true]);
 });
