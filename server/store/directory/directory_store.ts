@@ -249,7 +249,8 @@ export class DirectoryStore extends LockTable implements Store {
     },
     done: (adopted: Adopted | undefined | Fault) => void,
   ): void {
-    if (!this.#saved) return done(undefined);
+    // One that is still in the table was left to the next daemon.
+    if (!this.#saved || this.sessions.has(id)) return done(undefined);
     const message = "Cannot resume the session: an earlier request to do so is not answered yet";
     const refuse = () => done({ code: "STORE_UNAVAILABLE", message });
     if (this.#continuing.has(id)) return refuse();
