@@ -840,9 +840,9 @@ export interface Arbiter extends Claims {
   tick?(now: number): void;
   /**
    * Asks for the claims of all locks of a session that is to be continued, and calls `done` when {@link
-   * reclaim} can answer. Absent if it always can.
+   * reclaim} can answer; that returns the requests that did not go on. Absent if it always can.
    */
-  prepare?(id: string, session: TakenSession, done: () => void): void;
+  prepare?(id: string, session: TakenSession, done: () => readonly number[]): void;
   /**
    * Releases all claims before {@link close}, and leaves the grace marks of held locks. Absent where a worker
    * closes the journal, too.

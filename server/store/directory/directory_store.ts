@@ -276,6 +276,7 @@ export class DirectoryStore extends LockTable implements Store {
       this.#arbiter.prepare(id, taken, () => {
         proceed();
         this.commit();
+        return [...taken.requests.keys()].filter((request) => !this.repeats(id, request));
       });
       return true;
     });

@@ -292,7 +292,7 @@ export class NfsClaims implements Arbiter {
     claim.unnoted = true;
   }
 
-  prepare(id: string, { saved, run, requests }: TakenSession, done: () => void): void {
+  prepare(id: string, { saved, run, requests }: TakenSession, done: () => readonly number[]): void {
     const claims: RemoteClaim[] = [];
     const proven = new Map<string, number>();
     // The last daemon may still be closing its files. But nothing is renewed meanwhile.
@@ -723,14 +723,16 @@ class RemoteJournals implements SessionJournals {
   }
 
   /**
-   * Strikes out a session as it was taken, while `enter` saves it as it is now. A lock that did not go on
-   * would else do so at the next daemon, by the mark of its successor.
+   * Lets `enter` save a session that was taken, and strikes out the requests that it returns, in one write. A
+   * lock that did not go on would else do so at the next daemon, by the mark of its successor.
    */
-  continued(session: string, enter: () => void): void {
+  continued(session: string, enter: () => readonly number[]): void {
+    const wasSaving = this.#isSaving;
+    this.#isSaving = true;
+    const ended = enter();
+    this.#isSaving = wasSaving;
     this.#continued.push(session);
-    this.#entries.push([session, null]);
-    enter();
-    this.append([]);
+    this.append(ended.map((request) => [session, request]));
   }
 
   afterWrites(done: () => void): void {
@@ -741,7 +743,7 @@ class RemoteJournals implements SessionJournals {
   /** Sends all changes since the last time. */
   #save(): void {
     const [entries, isWhole] = [this.#entries, this.#isWhole];
-    if (entries.length === 0 && !isWhole) return;
+    if (entries.length + this.#continued.length === 0 && !isWhole) return;
     this.#entries = [];
     this.#isWhole = false;
     this.#isSaving = true;

@@ -2140,7 +2140,7 @@ Deno.test("[I-1] on NFS a lock that was given away does not go on after a second
       two.kill();
       const adopted = last.adopt("g");
       ok(!last.holds(1, "g"), `${mode} after ${steps} steps`);
-      if (steps === 7) equal(adopted, undefined, "no journal has the lost lock");
+      if (steps === 7) deepEqual(adopted?.lost, [], "no journal has the lost lock");
     }
   }
 });
@@ -2158,6 +2158,30 @@ Deno.test("[I-18] on NFS a journal that is written anew keeps a session that is 
   two.courier?.work();
   two.kill();
   deepEqual(last.adopt("g")?.lost, []);
+});
+
+Deno.test("[I-18] on NFS sessions that took the last room for their resumes go on after the next restart", () => {
+  using bench = new StoreBench();
+  const room = { left: Infinity };
+  const options = { ...SAVES.NFS, wrap: (calls: FileCalls) => crowded(calls, room) };
+  const [one, two, last] = [1, 2, 3].map(() => bench.daemon(options)) as Trio;
+  bench.pass(1);
+  const sessions = ["a", "b", "c"];
+  for (const session of sessions) one.grant(1, "EX", { ...GRACED, session, name: session });
+  one.kill();
+  for (const session of sessions) {
+    two.store.adoptSession(session as SessionId, {
+      isProven: () => true,
+    }, () => {});
+  }
+  two.courier?.work();
+  two.store.tick(bench.nowMs);
+  two.courier?.work();
+  room.left = 0;
+  two.tick();
+  two.kill();
+  room.left = Infinity;
+  for (const session of sessions) ok(last.adopt(session) && last.holds(1, session), session);
 });
 
 Deno.test("on NFS a daemon outlives a folder that cannot be listed", () => {
