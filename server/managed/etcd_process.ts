@@ -259,11 +259,11 @@ export class MemberDirectory implements Disposable {
     }
   }
 
-  /** Stores the id of the present process. */
+  /** Stores the id of the present process, whatever its name: just after its start it has its parent's. */
   note(pid: number): void {
     this.#file.truncateSync();
     this.#file.seekSync(0, Deno.SeekMode.Start);
-    this.#file.writeSync(new TextEncoder().encode(`${pid} ${this.#startOf(pid) ?? ""}\n`));
+    this.#file.writeSync(new TextEncoder().encode(`${pid} ${this.#describe(pid)?.start ?? ""}\n`));
   }
 
   /** Ends the process of a previous daemon, if there is one. Resolves to its id. */
@@ -271,7 +271,10 @@ export class MemberDirectory implements Disposable {
     const buffer = new Uint8Array(64);
     const length = this.#file.readSync(buffer) ?? 0;
     const [pid = 0, start] = new TextDecoder().decode(buffer.subarray(0, length)).split(" ").map(Number);
-    const lives = () => pid > 0 && start !== undefined && this.#startOf(pid) === start;
+    const lives = () => {
+      const found = this.#describe(pid);
+      return found?.name === PROGRAM && found.start === start;
+    };
     if (!lives()) return undefined;
     for (let looks = 0; lives(); looks++) {
       if (looks === 0) this.#calls.kill(pid, SIGTERM);
@@ -287,14 +290,12 @@ export class MemberDirectory implements Disposable {
     this.#file.close();
   }
 
-  /**
-   * Returns when the etcd process with that id was started; undefined: it has ended, or is another program.
-   */
-  #startOf(pid: number): number | undefined {
+  /** Returns the name of a process and when it was started; undefined: it has ended. */
+  #describe(pid: number): { readonly name: string; readonly start: number } | undefined {
     const text = readKernelText(this.#calls, `/proc/${pid}/stat`);
     const [, name, fields] = /^\d+ \((.*)\) (.*)$/s.exec(text ?? "") ?? [];
     const values = fields?.split(" ") ?? [];
     const hasEnded = values[STATE_AT] === "Z" && Number(values[THREADS_AT]) <= 1;
-    return name === "etcd" && !hasEnded ? Number(values[START_AT]) : undefined;
+    return name === undefined || hasEnded ? undefined : { name, start: Number(values[START_AT]) };
   }
 }

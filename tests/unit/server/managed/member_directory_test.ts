@@ -11,12 +11,21 @@ function open(directory: string, libc: Libc): MemberDirectory {
   return new MemberDirectory({ hosts: [self], self, directory, bootstrap: false, tls: undefined }, libc);
 }
 
-/** A process that sleeps under another name. */
-function startSleeper(directory: string, name: string): Deno.ChildProcess {
+/** Starts a process that sleeps under another name. It gets that name only after `onSpawn`. */
+async function startSleeper(
+  directory: string,
+  name: string,
+  onSpawn?: (pid: number) => void,
+): Promise<Deno.ChildProcess> {
   const program = `${directory}/programs/${name}`;
   Deno.mkdirSync(`${directory}/programs`, { recursive: true });
-  Deno.copyFileSync("/usr/bin/sleep", program);
-  return new Deno.Command(program, { args: ["600"], stdin: "null" }).spawn();
+  Deno.symlinkSync("/usr/bin/sleep", program);
+  const args = ["-c", 'read go; exec "$0" 600', program];
+  const child = new Deno.Command("sh", { args, stdin: "piped", stdout: "null", stderr: "null" }).spawn();
+  onSpawn?.(child.pid);
+  await child.stdin.close();
+  await eventually("it has its name", () => Deno.readTextFileSync(`/proc/${child.pid}/comm`) === `${name}\n`);
+  return child;
 }
 
 /** When a process was started, as the kernel has it. */
@@ -58,11 +67,11 @@ Deno.test("MemberDirectory knows a past by the log of what was decided, and clea
 Deno.test("MemberDirectory ends the etcd that its predecessor left", async () => {
   using place = temporaryDirectory();
   using libc = Libc.open();
-  const left = startSleeper(place.path, "etcd");
+  let left;
   {
     using before = open(place.path, libc);
     equal(await before.endOrphan(), undefined, "there is none yet");
-    before.note(left.pid);
+    left = await startSleeper(place.path, "etcd", (pid) => before.note(pid));
   }
   using after = open(place.path, libc);
   equal(await after.endOrphan(), left.pid);
@@ -108,8 +117,8 @@ Deno.test({
 Deno.test("MemberDirectory ends no process that is another one, by name or by its start", async () => {
   using place = temporaryDirectory();
   using libc = Libc.open();
-  const other = startSleeper(place.path, "other");
-  const etcd = startSleeper(place.path, "etcd");
+  const other = await startSleeper(place.path, "other");
+  const etcd = await startSleeper(place.path, "etcd");
   for (
     const note of [`${other.pid} ${startOf(other.pid)}`, `${etcd.pid} 1`, `${etcd.pid}`, "", "etcd", "-1 5"]
   ) {
