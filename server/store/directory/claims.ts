@@ -275,6 +275,13 @@ export class LocalClaims implements Claims {
     return true;
   }
 
+  /** See {@link GraceMarks.wipeFormer}. Not part of {@link reclaim}, which may still be taken back. */
+  wipeFormerMarks(name: string): void {
+    const file = this.#files.get(name);
+    if (!file || this.#calls.read(file.fd, this.#head.fill(0), 0) < 0) return;
+    this.#marks.wipeFormer(file, this.#head);
+  }
+
   prolong({ resource, mode, graceMs }: Wanted): Fault | undefined {
     const file = this.#files.get(resource.name);
     if (!file || mode === "NL" || graceMs === 0 || file.marks.suffices({ mode, graceMs })) return undefined;
@@ -843,6 +850,8 @@ export interface Arbiter extends Claims {
    * reclaim} can answer; that returns the requests that did not go on. Absent if it always can.
    */
   prepare?(id: string, session: TakenSession, done: () => readonly number[]): void;
+  /** See {@link LocalClaims.wipeFormerMarks}. Absent where {@link prepare} does that. */
+  wipeFormerMarks?(name: string): void;
   /**
    * Releases all claims before {@link close}, and leaves the grace marks of held locks. Absent where a worker
    * closes the journal, too.

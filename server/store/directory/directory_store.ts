@@ -336,6 +336,11 @@ export class DirectoryStore extends LockTable implements Store {
       session.highestId = highestId;
       this.#saved?.noteEnded(id, highestId);
     }
+    for (const { state, places } of session.requests.values()) {
+      for (const { mode, resource } of state === "held" ? places : []) {
+        if (mode === "EX") this.#arbiter.wipeFormerMarks?.(resource.name);
+      }
+    }
     done({ client, graceMs: terms.graceMs, sinceWallMs: sinceMs, lost });
     // After the answer, which says that they wait.
     this.refuseCircles(session, now);

@@ -32,6 +32,7 @@ import { TokenError } from "./tokens.ts";
 export const MARK_RETRY_MS = 250;
 
 const LETTER = "G";
+const ALL_SLOTS = Array.from({ length: MARK_SLOTS }, (_, slot) => slot);
 /** How many runs of daemons a mark can tell apart; its slot tells apart those that live together. */
 export const RUNS = 2 ** 14;
 /**
@@ -219,7 +220,7 @@ export class GraceMarks {
     if (this.#wouldOverwrite(file, head, run)) {
       throw new TokenError(`Cannot write ${file.path}: the slot has the mark of a lock that is not over`);
     }
-    const slots = Array.from({ length: MARK_SLOTS }, (_, slot) => slot).filter((slot) => {
+    const slots = ALL_SLOTS.filter((slot) => {
       const mark = readMark(head, slot);
       // Its time is counted from now, for the day on which the lock is released.
       if (mark && runOf(mark) === run) file.marks.untilMs(slot, mark, this.#clock.now());
@@ -230,6 +231,21 @@ export class GraceMarks {
     if (wanted.mode === "EX" && !this.runs.leftOn) {
       this.#wipe(file, head, slots.filter((slot) => slot !== file.marks.slot));
     }
+  }
+
+  /**
+   * Wipes the marks that no journal explains from the file of an EX lock that has gone on here. No other lock
+   * is beside it, but they would count after its release.
+   */
+  wipeFormer(file: LockFile, head: Uint8Array): void {
+    const slots = ALL_SLOTS.filter((slot) => {
+      const mark = file.marks.isOwn(slot) ? undefined : readMark(head, slot);
+      return mark && !this.runs.leftOn?.(slot, runOf(mark), file.name);
+    });
+    if (slots.length === 0) return;
+    // From now on the lock can go on only by the journal of this run.
+    this.runs.commit?.();
+    this.#wipe(file, head, slots);
   }
 
   /**

@@ -1178,6 +1178,29 @@ for (const [kind, saves] of Object.entries(SAVES)) {
   });
 }
 
+for (const [kind, saves] of Object.entries(SAVES)) {
+  Deno.test(`[I-1] [I-18] a lock of a journal that lacks others is free at its release (${kind})`, () => {
+    for (const restarts of [1, 2]) {
+      using bench = new StoreBench();
+      const room = { left: Infinity };
+      let daemon = bench.daemon({ ...saves, wrap: (calls) => crowded(calls, room) });
+      daemon.grant(1, "EX", GRACED);
+      daemon.grant(2, "PR", { ...GRACED, name: "shared" });
+      room.left = 0;
+      daemon.grant(1, "PR", { ...GRACED, session: "unwritten", name: "shared" });
+      for (let restart = 0; restart < restarts; restart++) {
+        daemon.kill();
+        daemon = bench.daemon(saves);
+        equal(daemon.refusal(1, "EX"), "BUSY");
+        deepEqual(daemon.adopt("g")?.lost, []);
+      }
+      for (const lock of [1, 2]) daemon.release(lock, "g");
+      daemon.grant(2, "EX");
+      equal(daemon.refusal(3, "EX", { name: "shared" }), "BUSY");
+    }
+  });
+}
+
 /**
  * Has locks change while the journal may grow by `left` bytes only, and the daemon die. `setMs`: the wall
  * clock is set by as much before, so that the journal has to be replaced.
