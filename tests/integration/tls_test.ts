@@ -75,6 +75,7 @@ Deno.test({
       match(await response.text(), new RegExp(`: this port speaks TLS, want ${scheme}`));
       const { id, error } = JSON.parse(await answerTo(port, `${JSON.stringify(HELLO)}\n`));
       deepEqual([id, error.code], [null, "BAD_REQUEST"]);
+      match(await answerTo(port, "\x4b\x7f\x03\x01"), /LockResponse.*this port speaks TLS/s, "in gob");
       match(error.message, new RegExp(`: this port speaks TLS, want ${scheme}`));
     }
     for (const port of [plain.tcpPort, plain.httpPort]) {

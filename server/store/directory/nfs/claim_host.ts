@@ -232,7 +232,7 @@ export class ClaimHost {
         if (isHeld) return isHeld === true ? lock.token : isHeld;
       }
     } catch (error) {
-      if (!(error instanceof LedgerError || error instanceof LedgerBusyError)) throw error;
+      if (!(error instanceof LedgerError)) throw error;
       return { code: "STORE_UNAVAILABLE", message: error.message };
     }
     return "outside";
@@ -375,7 +375,7 @@ export class PatientLedger implements TokenSource, Slots {
       );
     } catch (error) {
       // The slot may have an owner.
-      if (!(error instanceof LedgerError || error instanceof LedgerBusyError)) throw error;
+      if (!(error instanceof LedgerError)) throw error;
     }
   }
 
