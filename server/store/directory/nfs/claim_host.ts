@@ -232,7 +232,7 @@ export class ClaimHost {
         if (isHeld) return isHeld === true ? lock.token : isHeld;
       }
     } catch (error) {
-      if (!(error instanceof LedgerError)) throw error;
+      if (!(error instanceof LedgerError || error instanceof LedgerBusyError)) throw error;
       return { code: "STORE_UNAVAILABLE", message: error.message };
     }
     return "outside";
