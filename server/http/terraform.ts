@@ -77,7 +77,9 @@ async function forceUnlock(
   const { state, outsideHolder } = await askOnce(parts, client, "described", { op: "who", name });
   // Maybe of a daemon that has ended.
   const holders = outsideHolder ? [...state.held, outsideHolder] : state.held;
-  const holder = holders.find((party) => id === undefined || lockInfoOf(party).ID === id);
+  const holder = holders.find((party) =>
+    id === undefined ? party.mode !== "NL" : lockInfoOf(party).ID === id
+  );
   if (holder?.token === undefined) {
     const whose = id === undefined ? "" : ` with the ID ${JSON.stringify(id)}`;
     throw new Refusal({ code: "NOT_HELD", message: `Cannot unlock ${name}: nobody here holds it${whose}` });

@@ -142,6 +142,13 @@ testTerraform(
   },
 );
 
+testTerraform("[H-53] force-unlock passes over older locks in NL", async (peer) => {
+  await peer.acquire({ name: "terraform/prod", mode: "NL" });
+  equal((await peer.ask("LOCK /terraform/prod", { body: APPLY })).status, 200);
+  equal((await peer.ask("UNLOCK /terraform/prod", { body: "" })).status, 200);
+  equal((await peer.ask("LOCK /terraform/prod", { body: OTHER })).status, 200);
+});
+
 Deno.test("[H-53] [H-54] the password is the access key, and a lock of others wants the right to break", async () => {
   using directory = temporaryDirectory();
   using files = temporaryDirectory();

@@ -231,6 +231,29 @@ Deno.test({
 });
 
 Deno.test({
+  name: "[T-14] [L-10] old clients whose locks are lost while etcd is away are disconnected",
+  ignore: NO_ETCD !== undefined,
+  async fn() {
+    await using cluster = await EtcdCluster.start({ members: 1 });
+    using directory = temporaryDirectory();
+    await using daemon = await startDaemonProcess(directory.path, ["--etcd", cluster.urls, ...FLAGS]);
+    using original = await RawWebSocket.connect(daemon, "/distrilock");
+    for (const LockName of ["a", "b"]) {
+      await original.say(JSON.stringify({ VersionMinor: 1, Command: COMMAND.acquire, LockName }));
+      equal(JSON.parse(new TextDecoder().decode((await original.hear())?.payload)).IsLocked, true);
+    }
+    using text = await Deno.connect({ port: daemon.tcpPort });
+    await text.write(new TextEncoder().encode("ON c 3600000 n\n"));
+    const bytes = new Uint8Array(256);
+    await text.read(bytes);
+    match(new TextDecoder().decode(bytes), /^GIVE n \d+/);
+    await (await cluster.leader()).kill();
+    deepEqual(await within("the WebSocket ends", original.hearToEnd()), { messages: [], status: 1001 });
+    equal(await within("the text lines end", text.read(bytes)), null);
+  },
+});
+
+Deno.test({
   name: "[H-6] a daemon says which other one has an HTTP lock",
   ignore: NO_ETCD !== undefined,
   async fn() {

@@ -23,6 +23,8 @@ export class ScriptedSessions {
   full = false;
   /** Knows who may open a session. */
   gate: Gate = OPEN_GATE;
+  /** As that of a directory. */
+  readonly store = { isShared: false };
   #listener: SessionListener | undefined;
 
   /** For what opens a session: only what the dialects use. */
