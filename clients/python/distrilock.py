@@ -1132,6 +1132,9 @@ class _Session:
                     # A server that does not answer must leave time for the others. A slow attempt goes on beside
                     # the next one.
                     share = (until - _now()) / (len(places) + 1)
+                    if not self.hello and count == len(places) - 1:
+                        # All others were tried, and a wrong access key is refused only after a pause.
+                        share = max(share, min(BESIDE_SECONDS, until - _now()))
                     timeout = max(min(share, client._connect_timeout), min(slow, (until - _now()) * 2 / 3))
                     attempt = _Attempt(self, places[count % len(places)], timeout)
                     count += 1

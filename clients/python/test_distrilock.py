@@ -1144,6 +1144,20 @@ class ClockTest(unittest.TestCase):
                     with distrilock.connect([one.url, two.url]) as client:
                         self.assertTrue(client.acquire("a", wait=wait).held)
 
+    def test_last_server_may_take_most_of_a_short_connect_timeout_for_its_answer(self) -> None:
+        really, passed = distrilock._now, [0.0]
+
+        def delay() -> None:
+            time.sleep(0.1)
+            passed[0] += 30
+            time.sleep(0.1)
+
+        with FakeServer({}) as server, mock.patch.multiple(
+            distrilock, BESIDE_SECONDS=50, SLICE_SECONDS=0.01, _now=lambda: really() + passed[0]
+        ):
+            server.before["hello"] = delay
+            distrilock.connect(server.url, connect_timeout=50).close()
+
     def test_grant_after_a_pause_is_held_if_the_server_vouches_for_it_again(self) -> None:
         really, asleep = distrilock._now, [0.0]
         for ping in ({"validFor": 60_000}, {}):
