@@ -703,9 +703,11 @@ export function readTlsFiles(
   try {
     const credentials = { cert: Deno.readTextFileSync(tlsCert), key: Deno.readTextFileSync(tlsKey) };
     // The key may come first in the same file.
-    const begin = credentials.cert.indexOf("-----BEGIN CERTIFICATE-----");
-    if (begin < 0) throw new Error("the first has no certificate in PEM");
-    const { subject, validFrom, validTo } = new X509Certificate(credentials.cert.slice(begin));
+    const begins = [...credentials.cert.matchAll(/-----BEGIN CERTIFICATE-----/g)];
+    // All are parsed: the runtime would send a damaged one of the chain as it is.
+    const [own] = begins.map(({ index }) => new X509Certificate(credentials.cert.slice(index)));
+    if (!own) throw new Error("the first has no certificate in PEM");
+    const { subject, validFrom, validTo } = own;
     checkCredentials(credentials);
     if (Date.now() < Date.parse(validFrom) || Date.now() > Date.parse(validTo)) {
       onOutOfDate(`the certificate is valid only from ${validFrom} to ${validTo}`);

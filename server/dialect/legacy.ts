@@ -225,9 +225,7 @@ export class LegacyConversation implements Conversation, SessionListener {
       case "lost":
         if (this.#held.get(effect.name) === effect.lock) this.#held.delete(effect.name);
         // The only sign that the dialect has for an outage of etcd, which takes all locks [L-10].
-        if (effect.reason === "store" && this.#held.size === 0 && this.#sessions.store.isShared) {
-          this.hangUp();
-        }
+        if (this.#sessions.store.isShared && this.#session?.validForMs === 0) this.hangUp();
         return;
       default:
         // No other commands are sent, and other effects have no form in this dialect.

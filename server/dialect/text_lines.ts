@@ -246,9 +246,7 @@ export class TextConversation implements Conversation, SessionListener {
       case "lost":
         if (this.#held.get(effect.name)?.lock === effect.lock) this.#held.delete(effect.name);
         // The only sign that the dialect has for an outage of etcd, which takes all locks [T-14].
-        if (effect.reason === "store" && this.#held.size === 0 && this.#sessions.store.isShared) {
-          this.hangUp();
-        }
+        if (this.#sessions.store.isShared && this.#session?.validForMs === 0) this.hangUp();
         this.#hasLost = true;
     }
   }

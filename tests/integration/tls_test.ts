@@ -180,6 +180,24 @@ Deno.test({
   },
 });
 
+Deno.test({
+  name: "a daemon refuses a chain with a damaged certificate, and authorities of etcd without any",
+  ignore,
+  async fn() {
+    using files = temporaryDirectory();
+    const { ca, cert, key } = makeCertificates(files.path, "right");
+    const start = async (...flags: string[]) => {
+      await using _daemon = await startDaemon(`${files.path}/locks`, flags);
+    };
+    const append = (text: string) => Deno.writeTextFileSync(cert, text, { append: true });
+    append(Deno.readTextFileSync(ca));
+    await start("--tls-cert", cert, "--tls-key", key);
+    append(Deno.readTextFileSync(ca).split("\n").toSpliced(2, 1).join("\n"));
+    await rejects(start("--tls-cert", cert, "--tls-key", key), { name: "TlsFilesError" });
+    await rejects(start("--etcd", "https://localhost:1", "--etcd-ca", key), /no certificate in PEM/);
+  },
+});
+
 /** All that a port says to a text. */
 async function answerTo(port: number, text: string): Promise<string> {
   using socket = await Deno.connect({ port });

@@ -572,7 +572,7 @@ export class DirectoryStore extends LockTable implements Store {
 
   #holderOf(name: string): HolderNote | undefined {
     for (const place of this.resources.get(name)?.held ?? []) {
-      if (place.request.state !== "held") continue;
+      if (place.request.state !== "held" || place.mode === "NL") continue;
       const party = { ...partyOf(place, this.#epochMs), daemon: this.#daemon };
       return party.token === place.token ? party : { ...party, fileToken: place.token };
     }

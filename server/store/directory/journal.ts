@@ -758,7 +758,8 @@ export class Journals implements SessionJournals {
     const isIts = (journal: DeadJournal) =>
       journal.run?.run === run && this.#leftIn(journal, name).mode !== "NL";
     const journal = this.#dead.values().find(isIts);
-    const found = journal && locksOn(journal, withoutSlot(name)).find(([place]) => place.name === name);
+    const found = journal &&
+      locksOn(journal, withoutSlot(name)).find(([place]) => place.name === name && place.mode !== "NL");
     return found && partyAt(...found);
   }
 

@@ -135,6 +135,10 @@ function checkTls({ ca, cert, key }: TlsTexts, paths: readonly string[]): void {
   if (paths.length === 0) return;
   const shown = cert !== undefined && key !== undefined ? { cert, key } : {};
   try {
+    // The runtime takes any other text for an empty list.
+    if (ca && !ca.includes("-----BEGIN CERTIFICATE-----")) {
+      throw new Error("the first has no certificate in PEM");
+    }
     Deno.createHttpClient({ caCerts: ca === undefined ? [] : [ca], ...shown }).close();
   } catch (error) {
     throw error instanceof Error ? new TlsFilesError(paths, error) : error;

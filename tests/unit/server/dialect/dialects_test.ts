@@ -106,6 +106,19 @@ Deno.test("[T-14] TextConversation says nothing of a lost lock, and forgets only
   deepEqual(script.heard(), ["GIVE n1 8", "GIVE n2 8", "NO n3"]);
 });
 
+Deno.test("[T-14] [L-10] an old client stays connected when a cluster that answers loses its lock", () => {
+  const [text, legacy] = [begin(), beginLegacy()];
+  text.conversation.receive("ON a 500 n1");
+  legacy.ask(COMMAND.acquire, "a");
+  for (const { script } of [text, legacy]) {
+    script.store.isShared = true;
+    script.grant(1, "a", 8);
+    equal(script.heard().length, 1);
+    script.tell({ type: "lost", lock: 1, name: "a", token: 8, reason: "store" });
+    deepEqual(script.heard(), []);
+  }
+});
+
 Deno.test("[T-13] TextConversation lets silence be while it owes an answer, or a lock is held", () => {
   const { conversation, script } = begin();
   conversation.receive("ON a 500 n1");

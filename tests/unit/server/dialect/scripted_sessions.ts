@@ -48,6 +48,7 @@ export class ScriptedSessions {
     this.#listener = listener;
     const session = {
       id: "s",
+      validForMs: 1_000,
       do: ({ op, id, ...fields }: Command) => {
         // What is about one thing is shown as that thing.
         const shown = op === "acquire" ? [fields] : Object.values(fields);

@@ -998,6 +998,21 @@ for (const how of ["its grace is over before its ttl", "its file is deleted"]) {
   });
 }
 
+Deno.test("an older lock in NL does not hide a holder from other daemons, whether its own lives or not", () => {
+  for (const isKilled of [false, true]) {
+    using bench = new StoreBench();
+    const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
+    one.grant(1, "NL", GRACED);
+    const token = one.grant(2, "EX", GRACED);
+    if (isKilled) one.kill();
+    else bench.pass(1_000);
+    other.store.who("s" as SessionId, 1, "x", bench.nowMs);
+    const answer = other.effects.at(-1);
+    ok(answer?.type === "described");
+    deepEqual([answer.outsideHolder?.mode, answer.outsideHolder?.token], ["EX", token]);
+  }
+});
+
 for (const [kind, saves] of Object.entries(SAVES)) {
   Deno.test(`[P-41] locks whose clients have not come back since a death are listed as before (${kind})`, () => {
     using bench = new StoreBench();
