@@ -62,14 +62,21 @@ class Storm implements Disposable {
 
   /** All is free again, after all graces, and the file says nothing. */
   settle(): void {
-    for (const daemon of this.#living) {
-      daemon.calls.heal();
-      for (const session of [...daemon.store.sessions.keys()]) daemon.end(session);
-    }
+    const endSessions = () => {
+      for (const daemon of this.#living) {
+        for (const session of [...daemon.store.sessions.keys()]) daemon.end(session);
+      }
+    };
+    for (const daemon of this.#living) daemon.calls.heal();
+    endSessions();
     const last = this.#daemon();
     last.acquire(1, "EX", { session: "last", waitMs: Infinity });
     const slowest = 2 * GRACES.long + LEAVE_MS + MARK_RETRY_MS + 4 * RETRY_MS_MAX;
-    this.bench.until(() => last.holds(1, "last"), slowest);
+    this.bench.until(() => {
+      // On NFS a resume that met a fault is tried again, and opens its session only now.
+      endSessions();
+      return last.holds(1, "last");
+    }, slowest);
     deepEqual(said(this.bench), []);
     this.#look();
   }
