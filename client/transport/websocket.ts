@@ -89,7 +89,7 @@ class WebSocketTransport implements Transport {
   close(): void {
     if (this.#closing !== undefined || this.#ended) return;
     this.#socket.close();
-    // A WebSocket cannot be cut off: if the peer is silent, it stays open until TCP gives up.
+    // A WebSocket cannot be cut off: if the peer is silent, the runtime may keep it open.
     this.#closing = setTimeout(() => this.#end(), CLOSE_MS_MAX);
   }
 

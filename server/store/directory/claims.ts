@@ -278,6 +278,7 @@ export class LocalClaims implements Claims {
   /** See {@link GraceMarks.wipeFormer}. Not part of {@link reclaim}, which may still be taken back. */
   wipeFormerMarks(name: string): void {
     const file = this.#files.get(name);
+    // Marks that cannot be read stay, and end with their graces.
     if (!file || this.#calls.read(file.fd, this.#head.fill(0), 0) < 0) return;
     this.#marks.wipeFormer(file, this.#head);
   }
