@@ -31,6 +31,16 @@
 /** @typedef {{ readonly prefix: string, readonly after: string, readonly limit: number }} NameQuery */
 /** @typedef {{ readonly names: readonly NameState[], readonly next: string | null }} NamePage */
 
+/** The modes that each mode keeps out ([P-22]). The page cannot import the daemon's table. */
+const CONFLICTS = Object.freeze({
+  NL: [],
+  CR: ["EX"],
+  CW: ["PR", "PW", "EX"],
+  PR: ["CW", "PW", "EX"],
+  PW: ["CW", "PR", "PW", "EX"],
+  EX: ["CR", "CW", "PR", "PW", "EX"],
+});
+
 /** The known names. */
 export class Board {
   /** @type {Map<string, Entry>} */
@@ -60,8 +70,9 @@ export class Board {
   }
 
   /**
-   * Returns the names with waiters at `now`. Here a holder that waits for another mode is among the waiters.
-   * The daemon does not say since when, so its wait counts from the first call of this method.
+   * Returns the names with waiters at `now`, and of their holders those that are in a waiter's way. Here a
+   * holder that waits for another mode is among the waiters. The daemon does not say since when, so its wait
+   * counts from the first call of this method.
    *
    * @param {number} now
    * @returns {readonly Readonly<Entry>[]}
@@ -80,7 +91,12 @@ export class Board {
         return { ...party, since };
       });
       const waitingCount = entry.waitingCount + conversions.length;
-      return { ...entry, held, waiting: [...conversions, ...entry.waiting], waitingCount };
+      const waiting = [...conversions, ...entry.waiting];
+      const conflicts = new Set(waiting.flatMap(({ mode, convertingTo }) => CONFLICTS[convertingTo ?? mode]));
+      const blocking = held.filter(({ mode }) => conflicts.has(mode));
+      // Without any holder, the name would be taken for another process's.
+      const isUnlisted = blocking.length === 0 && entry.heldCount > entry.held.length;
+      return { ...entry, held: isUnlisted ? held : blocking, waiting, waitingCount };
     });
   }
 

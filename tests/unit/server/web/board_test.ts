@@ -1,5 +1,7 @@
 import { deepEqual, equal, ok } from "node:assert/strict";
 import type { EventName, NameState, Party } from "../../../../client/protocol/messages.ts";
+import { MODES } from "../../../../client/protocol/modes.ts";
+import { compatible } from "../../../../server/lock/mode.ts";
 import { type Blocker, Board, findBlockers, type Queue, STUCK_MS } from "../../../../server/web/board.js";
 
 const NOW = 1_000_000;
@@ -238,4 +240,25 @@ Deno.test("findBlockers: a conversion that waits is behind the other holders, an
   const alone = boardWith(state("a", held));
   findBlockers(alone, NOW);
   deepEqual(told(findBlockers(alone, NOW + STUCK_MS)), ["y 1: a(x)"]);
+});
+
+Deno.test("findBlockers: an older holder is blamed only if its mode conflicts with what is wanted", () => {
+  for (const mode of MODES) {
+    for (const wanted of MODES.slice(1)) {
+      const held = [party(1, { session: "old", mode }), party(2, { session: "x" })];
+      const waits = state("a", held, [party(3, { session: "y", mode: wanted })]);
+      const converts = state("a", [...held, party(3, { session: "y", mode: "NL", convertingTo: wanted })]);
+      for (const board of [boardWith(waits), boardWith(converts)]) {
+        findBlockers(board, NOW);
+        const blamed = compatible(mode, wanted) ? "x" : "old";
+        deepEqual(told(findBlockers(board, NOW + STUCK_MS)), [`${blamed} 1: a(y)`], `${mode} ${wanted}`);
+      }
+    }
+  }
+});
+
+Deno.test("findBlockers: a holder in NL hides no circle", () => {
+  const board = boardOf("a: x < y 20", "b: y < x 30");
+  happen(board, "granted", "a", party(9, { session: "idle", mode: "NL", since: 0 }));
+  deepEqual(told(findBlockers(board, NOW)), ["y+x 2: b(xa(y))"]);
 });
