@@ -1158,6 +1158,20 @@ class ClockTest(unittest.TestCase):
             server.before["hello"] = delay
             distrilock.connect(server.url, connect_timeout=50).close()
 
+    def test_grant_that_is_read_only_after_a_stop_beyond_the_wait_is_taken(self) -> None:
+        program = "import distrilock, sys; print(distrilock.connect(sys.argv[1]).acquire('a', wait=1).token)"
+
+        def stop() -> None:
+            for pause, number in ((0.1, signal.SIGSTOP), (1 + distrilock.ANSWER_SECONDS, signal.SIGCONT)):
+                time.sleep(pause)
+                child.send_signal(number)
+            time.sleep(0.05)  # The thread that waits wakes first.
+
+        with FakeServer({}) as server:
+            server.before["acquire"] = stop
+            child = subprocess.Popen([sys.executable, "-c", program, server.url], stdout=subprocess.PIPE)
+            self.assertEqual(child.communicate(timeout=PATIENCE)[0], b"7\n")
+
     def test_grant_after_a_pause_is_held_if_the_server_vouches_for_it_again(self) -> None:
         really, asleep = distrilock._now, [0.0]
         for ping in ({"validFor": 60_000}, {}):
