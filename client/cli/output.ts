@@ -260,6 +260,8 @@ export function explanationText(names: readonly ExplainedName[], nowMs: number):
     const blockers = refs.map((ref) => clients.get(keyOf(ref)) ?? `session ${ref.session}`);
     return refs.length === 0 ? "" : ` ← ${[...new Set(blockers)].join(", ")}`;
   };
+  const paths = names.flatMap(({ held, outsideHolder }) => [...held, outsideHolder])
+    .flatMap((holder) => holder?.path ?? []);
   return names.map(({ name, held, waiting, heldCount, waitingCount, outside, outsideHolder }) => {
     // A path lock is listed at the directories above its path, too.
     const modeText = ({ mode, path = name }: Party) => path === name ? mode : `${mode} on ${path}`;
@@ -292,7 +294,10 @@ export function explanationText(names: readonly ExplainedName[], nowMs: number):
       ...moreRow(waitingCount - waiting.length),
     ];
     const lines = layOut([0, 1, 2, 3].map((column) => rows.map((row) => row[column] ?? "")));
-    return `${name}\n${lines === "" ? "  free\n" : lines.replaceAll(/^/gm, "  ").trimEnd() + "\n"}`;
+    const title = name.endsWith("/*") ? `path locks on ${name.slice(0, -2)} and below` : name;
+    const isCovered = paths.some((path) => path.startsWith(`${name}/`) || name.startsWith(`${path}/`));
+    const text = lines || (isCovered ? "not held itself, but a path above or below it is" : "free");
+    return `${title}\n${text.replaceAll(/^/gm, "  ").trimEnd()}\n`;
   }).join("\n");
 }
 

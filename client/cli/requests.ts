@@ -158,9 +158,10 @@ export function jsonLine(event: WatchedEvent, time: Date): string {
 export function tableLine(event: WatchedEvent, time: Date): string {
   const clock = time.toTimeString().slice(0, "HH:MM:SS".length);
   if (event.event === "resync") return eventRow([clock, "resync", "(events are missing here)"]);
-  const { name, party: { mode, client, session, reason: why }, reason = why } = event;
+  const { name, party: { mode, convertingTo, client, session, reason: why }, reason = why } = event;
   const by = clientText(client, session);
-  return eventRow([clock, event.event, name, mode, reason === undefined ? by : `${by}  ${reason}`]);
+  const modes = convertingTo === undefined ? mode : `${mode}→${convertingTo}`;
+  return eventRow([clock, event.event, name, modes, reason === undefined ? by : `${by}  ${reason}`]);
 }
 
 /** Formats one row; the widths are fixed, since the next rows are not known yet. */

@@ -154,6 +154,8 @@ export class LockRequest implements Timed {
  */
 export class Conversion implements Timed {
   state: "waiting" | "admitting" | "ended" = "waiting";
+  /** Whether watches were told that it waits. */
+  hasWaited = false;
   heapIndex = -1;
   readonly request: LockRequest;
   dueMs: number;

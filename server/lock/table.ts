@@ -423,7 +423,7 @@ export class LockTable {
     if (conversion) {
       const message = `Stopped converting ${conversion.resource.name}: cancelled`;
       this.#answers.refused(id, target, { code: "CANCELLED", message });
-      this.#endConversion(conversion);
+      this.#giveUpConversion(conversion);
       this.#resettle(conversion.resource, now);
       return "waiting";
     }
@@ -498,7 +498,7 @@ export class LockTable {
       if (stays(id)) continue;
       for (const conversion of [...conversions.values()]) {
         this.#answers.refused(id, conversion.id, refusal);
-        this.#endConversion(conversion);
+        this.#giveUpConversion(conversion);
       }
       for (const request of [...requests.values()]) {
         if (request.state !== "held") this.#giveUp(request, refusal);
@@ -794,7 +794,7 @@ export class LockTable {
   #expire(due: Waiter, now: number): void {
     if (due instanceof Conversion) {
       this.#answers.blocked(due, due.waitMs === 0 ? "BUSY" : "TIMEOUT");
-      this.#endConversion(due);
+      this.#giveUpConversion(due);
       this.#resettle(due.resource, now);
     } else if (due.state === "held") this.#expireLock(due, now);
     else {
@@ -1037,6 +1037,7 @@ export class LockTable {
     if (this.#closesCircle(conversion)) return;
     if (!isFree) {
       if (conversion.dueMs !== Infinity) this.#deadlines.add(conversion);
+      this.#conversionWaits(conversion);
       return this.#askToYield(conversion.place, conversion.mode, now);
     }
     const admission = this.#admit(conversion, now);
@@ -1055,8 +1056,10 @@ export class LockTable {
   #decideConversion(conversion: Conversion, admission: Admission, now: number): void {
     const { resource, place, request, id, mode, waitMs } = conversion;
     if (admission === "later" || (admission === "outside" && waitMs > 0)) {
-      if (admission === "outside") this.#claims.awaitOutside(resource.name, mode, now);
-      else {
+      if (admission === "outside") {
+        this.#conversionWaits(conversion);
+        this.#claims.awaitOutside(resource.name, mode, now);
+      } else {
         conversion.state = "admitting";
         request.session.waitedEnough(conversion);
         if (waitMs === 0) conversion.dueMs = now + TRY_ADMISSION_MS;
@@ -1064,7 +1067,8 @@ export class LockTable {
       if (conversion.heapIndex === -1 && conversion.dueMs !== Infinity) this.#deadlines.add(conversion);
       return;
     }
-    this.#endConversion(conversion);
+    if (typeof admission === "number") this.#endConversion(conversion);
+    else this.#giveUpConversion(conversion);
     if (admission === "outside") return this.#answers.blocked(conversion, "BUSY");
     if (typeof admission === "object") return this.#answers.refused(request.session.id, id, admission);
     resource.change(place, mode);
@@ -1107,8 +1111,20 @@ export class LockTable {
     const cycle = findCycle(conversion);
     if (!cycle) return false;
     this.#answers.deadlocked(conversion, cycle);
-    this.#endConversion(conversion);
+    this.#giveUpConversion(conversion);
     return true;
+  }
+
+  /** Tells watches, once, that a conversion has to wait. */
+  #conversionWaits(conversion: Conversion): void {
+    if (!conversion.hasWaited) this.#answers.happened("waiting", conversion.request);
+    conversion.hasWaited = true;
+  }
+
+  /** Cancels a conversion whose lock goes on, and tells watches. */
+  #giveUpConversion(conversion: Conversion): void {
+    this.#endConversion(conversion);
+    if (conversion.hasWaited) this.#answers.happened("gave-up", conversion.request);
   }
 
   /** Cancels a conversion. The lock stays as it is. */

@@ -9,6 +9,7 @@
  * @module
  */
 /** @import { EventName, NameReport, NameState, Party } from "../../client/protocol/messages.ts" */
+/** @import { Mode } from "../../client/protocol/modes.ts" */
 
 /**
  * @typedef {object} Entry One name.
@@ -20,6 +21,7 @@
  * @property {number | undefined} [slots] How many may hold it at once, if it is used with slots.
  * @property {NameReport["outside"]} [outside] As in a {@link NameReport}; lists do not tell it.
  * @property {Party | undefined} [outsideHolder]
+ * @property {NameReport["paths"]} [paths]
  */
 /**
  * @typedef {object} BoardEvent
@@ -30,16 +32,6 @@
  */
 /** @typedef {{ readonly prefix: string, readonly after: string, readonly limit: number }} NameQuery */
 /** @typedef {{ readonly names: readonly NameState[], readonly next: string | null }} NamePage */
-
-/** The modes that each mode keeps out ([P-22]). The page cannot import the daemon's table. */
-const CONFLICTS = Object.freeze({
-  NL: [],
-  CR: ["EX"],
-  CW: ["PR", "PW", "EX"],
-  PR: ["CW", "PW", "EX"],
-  PW: ["CW", "PR", "PW", "EX"],
-  EX: ["CR", "CW", "PR", "PW", "EX"],
-});
 
 /** The known names. */
 export class Board {
@@ -70,9 +62,8 @@ export class Board {
   }
 
   /**
-   * Returns the names with waiters at `now`, and of their holders those that are in a waiter's way. Here a
-   * holder that waits for another mode is among the waiters. The daemon does not say since when, so its wait
-   * counts from the first call of this method.
+   * Returns the names with waiters at `now`. A holder that waits for another mode is among the waiters, too.
+   * The daemon does not say since when, so its wait counts from the first call of this method.
    *
    * @param {number} now
    * @returns {readonly Readonly<Entry>[]}
@@ -82,7 +73,6 @@ export class Board {
     this.#conversions = new Map();
     return [...this.#contended].map((name) => {
       const entry = this.#entry(name);
-      const held = entry.held.filter(({ convertingTo }) => convertingTo === undefined);
       const converting = entry.held.filter(({ convertingTo }) => convertingTo !== undefined);
       const conversions = converting.map((party) => {
         const key = JSON.stringify([name, party.session, party.request, party.convertingTo]);
@@ -91,12 +81,7 @@ export class Board {
         return { ...party, since };
       });
       const waitingCount = entry.waitingCount + conversions.length;
-      const waiting = [...conversions, ...entry.waiting];
-      const conflicts = new Set(waiting.flatMap(({ mode, convertingTo }) => CONFLICTS[convertingTo ?? mode]));
-      const blocking = held.filter(({ mode }) => conflicts.has(mode));
-      // Without any holder, the name would be taken for another process's.
-      const isUnlisted = blocking.length === 0 && entry.heldCount > entry.held.length;
-      return { ...entry, held: isUnlisted ? held : blocking, waiting, waitingCount };
+      return { ...entry, waiting: [...conversions, ...entry.waiting], waitingCount };
     });
   }
 
@@ -124,7 +109,7 @@ export class Board {
    *
    * @param {NameState & Partial<NameReport>} state
    */
-  put({ name, held, waiting, heldCount, waitingCount, slots, outside, outsideHolder }) {
+  put({ name, held, waiting, heldCount, waitingCount, slots, outside, outsideHolder, paths }) {
     const entry = this.#entry(name);
     this.#count(entry, -1);
     // Lists have a lock whose daemon has ended among the holders.
@@ -136,7 +121,7 @@ export class Board {
     entry.heldCount = heldCount + left.length;
     entry.waitingCount = waitingCount;
     entry.slots = slots;
-    if (outside !== undefined) Object.assign(entry, { outside, outsideHolder });
+    if (outside !== undefined) Object.assign(entry, { outside, outsideHolder, paths });
     this.#count(entry, 1);
     this.#doubtful.delete(name);
     this.#settle(entry);
@@ -307,87 +292,89 @@ function giveUp(entry, party) {
 export const STUCK_MS = 3_000;
 
 /**
- * @typedef {object} Wait One waiter of a name, and the names that it holds meanwhile.
- * @property {Party} party
- * @property {readonly Queue[]} holds
+ * For each mode: those that it keeps out, strongest first ([P-22]), and what a path lock takes below and
+ * above its path. The page cannot import the daemon's tables; a test compares the results.
+ *
+ * @type {Readonly<Record<Mode, { conflicts: readonly Mode[], below: Mode, above: Mode }>>}
  */
+const RULES = {
+  NL: { conflicts: [], below: "NL", above: "NL" },
+  CR: { conflicts: ["EX"], below: "CR", above: "CR" },
+  CW: { conflicts: ["EX", "PW", "PR"], below: "CW", above: "CW" },
+  PR: { conflicts: ["EX", "PW", "CW"], below: "PR", above: "CR" },
+  PW: { conflicts: ["EX", "PW", "PR", "CW"], below: "EX", above: "CW" },
+  EX: { conflicts: ["EX", "PW", "PR", "CW", "CR"], below: "EX", above: "CW" },
+};
+/** How many that wait themselves are followed at one name in one mode: all would cost quadratic time. */
+const FOLLOWED_MAX = 8;
+
 /**
- * @typedef {object} Queue The waiters of one name, in their order.
+ * @typedef {object} Queue Those that one party keeps from one name, in their order.
  * @property {string} name
- * @property {readonly Party[]} held
- * @property {readonly Wait[]} waits
+ * @property {readonly { party: Party, holds: readonly Queue[] }[]} waits Each with those behind it.
  * @property {number} unknown Number of further waiters.
  * @property {number | undefined} [slots] How many may hold it at once, if it is used with slots.
  */
 /**
  * @typedef {object} Blocker
  * @property {Party | undefined} holder Undefined: another process, which has not said who it is.
+ * @property {readonly string[]} names What it holds in the way of others.
  * @property {readonly Party[]} circle Parties that wait for each other in a cycle; else empty.
- * @property {readonly Queue[]} queues The names that it holds and others wait for.
+ * @property {readonly Queue[]} queues
  * @property {number} count Number of requests behind it.
  * @property {number} oldestMs When the oldest of them began to wait.
  */
+/**
+ * @typedef {object} Wait A node of the wait-for graph: one request, however many names it wants.
+ * @property {Party} party
+ * @property {Readonly<Entry>} entry The first of its names.
+ * @property {Edge[]} edges
+ * @property {number} unknown Number of waiters after it that are not listed.
+ */
+/**
+ * @typedef {object} Edge A party that keeps the wait `from` from the name `wanted`.
+ * @property {Wait} from
+ * @property {Readonly<Entry>} wanted
+ * @property {Party | undefined} party
+ * @property {string} name What that party holds or asked for earlier: for a path lock, maybe another name.
+ * @property {Wait | undefined} [to] The wait that holds up that party.
+ * @property {boolean} [isQueued] That party holds nothing here, but comes first.
+ */
 
 /**
- * Finds the holders that others wait for and that do not wait themselves: when they release their locks, all
- * behind them continue. `now` is by the daemon's clock. Parties that wait for each
- * other come first, then the holder that blocks most.
+ * Finds the holders that others wait for and that do not wait themselves. A request that several keep out is
+ * listed behind one of them. `now` is by the daemon's clock. Parties that wait for each other come first,
+ * then the holder that blocks most.
  *
- * @param {Pick<Board, "contended">} board
+ * @param {Board} board
  * @param {number} now
  * @returns {Blocker[]}
  */
 export function findBlockers(board, now) {
-  const long = board.contended(now).filter((entry) => oldestOf(entry) <= now - STUCK_MS);
-  const { stuck, isBehind } = blockedAmong(long);
-  const entries = new Map(
-    stuck.sort((a, b) => oldestOf(a) - oldestOf(b)).map((entry) => [entry.name, entry]),
+  const stuck = board.contended(now).filter((entry) => oldestOf(entry) <= now - STUCK_MS);
+  const waits = waitGraph(board, stuck);
+  const blamed = blame(waits);
+  const edges = waits.flatMap((wait) => blamed.get(wait) ?? []);
+  const behind = Map.groupBy(edges, ({ to }) => to);
+  const byHolder = Map.groupBy(
+    behind.get(undefined) ?? [],
+    ({ party, name }) => party ? flowOf(party) : name,
   );
-  const isFreeFlow = freeAmong(stuck);
-  const isFree = (/** @type {Party} */ party) => !isBehind(party) && isFreeFlow(party);
-  const holds = Map.groupBy(
-    stuck.flatMap(({ name, held }) =>
-      held.filter((party) => !isFree(party)).map((party) => ({ name, flow: flowOf(party) }))
-    ),
-    ({ flow }) => flow,
-  );
-  const take = (/** @type {string} */ name) => {
-    const entry = entries.get(name);
-    entries.delete(name);
-    return entry ? [queueOf(entry)] : [];
-  };
-  /** @param {Entry} entry @returns {Queue} */
-  const queueOf = ({ name, held, waiting, waitingCount, slots }) => ({
-    name,
-    slots,
-    held,
-    waits: waiting.map((party) => ({
-      party,
-      holds: (holds.get(flowOf(party)) ?? []).flatMap((held) => take(held.name)),
-    })),
-    unknown: waitingCount - waiting.length,
-  });
-  /** @type {Blocker[]} */
-  const blockers = [];
-  // The names of a free holder must not be found again below a waiter.
-  const roots = stuck.filter(({ held }) => held.length === 0 || held.some(isFree));
-  for (const { name } of roots) entries.delete(name);
-  const holderOf = (/** @type {Entry} */ { held, outsideHolder }) => held.find(isFree) ?? outsideHolder;
-  const byHolder = Map.groupBy(roots, (entry) => {
-    const holder = holderOf(entry);
-    return holder ? flowOf(holder) : `outside ${entry.name}`;
-  });
-  for (const names of byHolder.values()) {
-    blockers.push(blockerOf(names[0] && holderOf(names[0]), names.map(queueOf)));
-  }
-  // The remaining names depend on cycles, and are listed behind a party on one.
-  const left = [...entries.values()];
-  const circles = new Map(left.map(({ name }) => [name, circleFrom(name, left)]));
-  const isOnCircle = (/** @type {Entry} */ { name, held }) =>
-    held.some((party) => circles.get(name)?.includes(party));
-  for (const { name, held } of [...left.filter(isOnCircle), ...left]) {
-    const queues = take(name);
-    if (queues.length > 0) blockers.push(blockerOf(held[0], queues, circles.get(name)));
+  const blockers = [...byHolder.values()].map((first) => blockerOf(first, behind, []));
+  const seen = new Set();
+  for (const start of edges) {
+    const trail = [];
+    /** @type {Edge | undefined} */
+    let edge = start;
+    for (; edge && !seen.has(edge); edge = edge.to && blamed.get(edge.to)) {
+      seen.add(edge);
+      trail.push(edge);
+    }
+    if (!edge || !trail.includes(edge)) continue;
+    const circle = trail.slice(trail.indexOf(edge)).flatMap(({ party }) => party ?? []);
+    const first = behind.get(edge.to) ?? [];
+    behind.delete(edge.to);
+    blockers.push(blockerOf(first, behind, circle));
   }
   const isDeadlock = (/** @type {Blocker} */ { circle }) => Number(circle.length > 0);
   return blockers.sort((a, b) =>
@@ -396,109 +383,157 @@ export function findBlockers(board, now) {
 }
 
 /**
- * Returns the names with the parties that are in the way there, and whether a party waits behind one of them.
- * A request for several names waits at all of them, also where nobody is in its way: there, it is in the way
- * of the others, as if it held the name.
+ * Returns the waits at these names in the order in which they are served, with all that are in their way.
  *
- * @param {readonly Readonly<Entry>[]} entries
- * @returns {{ stuck: Readonly<Entry>[], isBehind: (party: Party) => boolean }}
- */
-function blockedAmong(entries) {
-  const isHeld = (/** @type {Entry} */ { held, outside }) => held.length > 0 || Boolean(outside);
-  const stuck = entries.filter(isHeld);
-  const behind = new Set(stuck.flatMap(({ waiting }) => waiting.map(idOf)));
-  const unheld = Map.groupBy(
-    entries.filter((entry) => !isHeld(entry)),
-    ({ waiting }) => waiting.slice(0, 1).map(idOf).join(),
-  );
-  // The loop includes parties that are added during it.
-  for (const id of behind) {
-    for (const entry of unheld.get(id) ?? []) {
-      const waiting = entry.waiting.filter((party) => !behind.has(idOf(party)));
-      const waitingCount = entry.waitingCount - entry.waiting.length + waiting.length;
-      if (waiting.length > 0) {
-        stuck.push({ ...entry, held: entry.waiting.slice(0, 1), waiting, waitingCount });
-      }
-      for (const party of waiting) behind.add(idOf(party));
-    }
-    unheld.delete(id);
-  }
-  return { stuck: [...stuck, ...[...unheld.values()].flat()], isBehind: (party) => behind.has(idOf(party)) };
-}
-
-/**
- * Returns a function that says whether a holder continues, or waits itself. A client may do several things at
- * once: then one wait does not block the others. That is assumed when it waits for several names, waits for a
- * name that it holds, or was granted a lock after the wait had begun.
- *
+ * @param {Board} board
  * @param {readonly Readonly<Entry>[]} stuck
- * @returns {(holder: Party) => boolean}
+ * @returns {Wait[]}
  */
-function freeAmong(stuck) {
-  const waits = Map.groupBy(
-    stuck.flatMap(({ held, waiting }) => waiting.map((party) => ({ party, held }))),
-    ({ party }) => flowOf(party),
-  );
-  return (holder) => {
-    const flow = flowOf(holder);
-    const own = waits.get(flow) ?? [];
-    return own.length === 0 ||
-      own.some(({ party, held }) =>
-        party.request !== own[0]?.party.request || party.since < holder.since ||
-        held.some((other) => flowOf(other) === flow)
-      );
+function waitGraph(board, stuck) {
+  /** @type {Map<string, Wait>} */
+  const waits = new Map();
+  const places = stuck.flatMap((entry) => entry.waiting.map((party) => ({ entry, party })))
+    .sort(({ party: a }, { party: b }) =>
+      Number(!a.convertingTo) - Number(!b.convertingTo) || a.since - b.since
+    )
+    .map(({ entry, party }) => {
+      const wait = waits.get(idOf(party)) ?? { party, entry, edges: [], unknown: 0 };
+      waits.set(idOf(party), wait);
+      if (party === entry.waiting.at(-1)) wait.unknown += entry.waitingCount - entry.waiting.length;
+      return { entry, party, wait };
+    });
+  const flows = Map.groupBy(waits.values(), ({ party }) => flowOf(party));
+  /** Who has or wants a name in a mode. @type {Map<string, Omit<Edge, "from" | "wanted">[]>} */
+  const takers = new Map();
+  /** @param {Omit<Edge, "from" | "wanted"> & { party: Party }} taker @param {Mode} mode */
+  const take = (taker, mode) => {
+    for (const key of namesTaken(taker.name, taker.party, mode).map((taken) => taken.join(" "))) {
+      const known = takers.get(key) ?? [];
+      if (taker.to ? known.length < FOLLOWED_MAX : known.every(({ to }) => to)) {
+        takers.set(key, [...known, taker]);
+      }
+    }
   };
+  const hasPaths = places.some(({ party }) => party.path !== undefined);
+  for (const { name, held } of hasPaths ? board.names.flatMap((name) => board.get(name) ?? []) : stuck) {
+    for (const party of held) {
+      take(
+        { name, party, to: waits.get(idOf(party)) ?? waitOf(party, flows.get(flowOf(party))) },
+        party.mode,
+      );
+    }
+  }
+  for (const { entry, party, wait } of places) {
+    const mode = party.convertingTo ?? party.mode;
+    const found = namesTaken(entry.name, party, mode)
+      .flatMap(([name, mode]) =>
+        RULES[mode].conflicts.flatMap((other) => takers.get(`${name} ${other}`) ?? [])
+      )
+      .filter((other) => other.party && !sameAs(party)(other.party));
+    if (found.every(({ isQueued }) => isQueued)) found.push(...holdersOutside(entry, party));
+    for (const { to, ...other } of found) {
+      wait.edges.push({ ...other, from: wait, wanted: entry, to: to === wait ? undefined : to });
+    }
+    take({ name: entry.name, party, to: wait, isQueued: true }, mode);
+  }
+  return [...waits.values()];
 }
 
 /**
- * @param {Party | undefined} holder
- * @param {readonly Queue[]} queues
- * @param {readonly Party[]} [circle]
+ * Returns the names that a lock takes, each with its mode, as `server/lock/paths.ts` explains.
+ *
+ * @param {string} name
+ * @param {Party} party
+ * @param {Mode} mode
+ */
+function namesTaken(name, { path }, mode) {
+  /** @type {[string, Mode][]} */
+  const taken = [[name, mode]];
+  if (path === undefined) return taken;
+  taken.push([`${path}/*`, RULES[mode].below]);
+  for (let end = path.lastIndexOf("/"); end > 0; end = path.lastIndexOf("/", end - 1)) {
+    taken.push([`${path.slice(0, end)}/*`, RULES[mode].above]);
+  }
+  return taken;
+}
+
+/**
+ * Returns a holder at another daemon, or another program, that keeps a waiter from a name, if one is known.
+ *
+ * @param {Readonly<Entry>} entry
+ * @param {Party} waiter
+ */
+function holdersOutside({ name, outside, outsideHolder, paths = [] }, { mode, convertingTo, path }) {
+  const { conflicts } = RULES[convertingTo ?? mode];
+  if (outside && conflicts.includes(outside)) return [{ name, party: outsideHolder }];
+  const party = path && paths.find((holder) => conflicts.includes(holder.mode));
+  return party ? [{ name: party.path ?? name, party }] : [];
+}
+
+/**
+ * Returns the wait of its own that holds up a holder. A client may do several things at once: then one wait
+ * does not block the others. That is assumed when it has several waits, waits for a name that it holds, or
+ * was granted the lock after the wait had begun.
+ *
+ * @param {Party} holder
+ * @param {readonly Wait[]} own
+ */
+function waitOf(holder, own = []) {
+  const [wait] = own;
+  if (!wait || own.length > 1 || wait.party.since < holder.since) return undefined;
+  const isOwn = (/** @type {Party} */ other) => !other.convertingTo && flowOf(other) === flowOf(holder);
+  return wait.entry.held.some(isOwn) ? undefined : wait;
+}
+
+/**
+ * Chooses for each wait whom it is listed behind. Those that can end are taken off the graph, one after the
+ * other: they are behind a holder that works, if there is one. The rest lead to cycles.
+ *
+ * @param {readonly Wait[]} waits
+ */
+function blame(waits) {
+  /** @type {Map<Wait, Edge>} */
+  const blamed = new Map();
+  const ends = (/** @type {Edge} */ { to }) => !to || blamed.has(to);
+  const best = (/** @type {Wait} */ from, /** @type {Edge[]} */ edges) =>
+    edges.find(({ to }) => !to) ?? edges.find(({ isQueued }) => !isQueued) ?? edges[0] ??
+      { from, wanted: from.entry, name: from.entry.name, party: undefined };
+  let left = waits;
+  for (let count = 0; count !== left.length; left = left.filter((wait) => !blamed.has(wait))) {
+    count = left.length;
+    for (const wait of left) {
+      const { entry, edges } = wait;
+      // Any slot will do.
+      if (edges.every(ends) || (entry.slots && edges.some(ends))) {
+        blamed.set(wait, best(wait, edges.filter(ends)));
+      }
+    }
+  }
+  const endless = left.map((wait) => best(wait, wait.edges.filter((edge) => !ends(edge))));
+  for (const edge of endless) blamed.set(edge.from, edge);
+  return blamed;
+}
+
+/**
+ * @param {readonly Edge[]} first Those that it keeps out itself.
+ * @param {ReadonlyMap<Wait | undefined, readonly Edge[]>} behind
+ * @param {readonly Party[]} circle
  * @returns {Blocker}
  */
-function blockerOf(holder, queues, circle = []) {
-  const all = everyQueue(queues);
-  const waits = all.flatMap((queue) => queue.waits.map(({ party }) => party));
-  // A request for several names is in several queues, but counts once.
-  const known = new Set(waits.map(idOf));
-  return {
-    holder,
-    circle,
-    queues,
-    count: all.reduce((sum, { unknown }) => sum + unknown, known.size),
-    oldestMs: Math.min(...waits.map(({ since }) => since)),
-  };
-}
-
-/**
- * Returns the parties that wait for each other in a cycle, found from a name that depends on them.
- *
- * @param {string} start
- * @param {readonly Readonly<Entry>[]} entries
- * @returns {Party[]}
- */
-function circleFrom(start, entries) {
-  const holders = new Map(entries.map(({ name, held: [holder] }) => [name, holder]));
-  const wanted = new Map(
-    entries.flatMap(({ name, waiting }) => waiting.map((party) => [flowOf(party), name])),
-  );
-  /** @type {Map<string, Party>} */
-  const trail = new Map();
-  for (let holder = holders.get(start); holder;) {
-    const flow = flowOf(holder);
-    if (trail.has(flow)) return [...trail.values()].slice([...trail.keys()].indexOf(flow));
-    trail.set(flow, holder);
-    holder = holders.get(wanted.get(flow) ?? "");
-  }
-  return [...trail.values()];
-}
-
-/**
- * @param {readonly Queue[]} queues
- * @returns {Queue[]}
- */
-function everyQueue(queues) {
-  return queues.flatMap((queue) => [queue, ...queue.waits.flatMap(({ holds }) => everyQueue(holds))]);
+function blockerOf(first, behind, circle) {
+  let [count, oldestMs] = [0, Infinity];
+  /** @param {readonly Edge[]} all @returns {Queue[]} */
+  const queuesOf = (all = []) =>
+    [...Map.groupBy(all, ({ wanted }) => wanted)].map(([{ name, slots }, edges]) => {
+      const unknown = edges.reduce((sum, { from }) => sum + from.unknown, 0);
+      count += edges.length + unknown;
+      oldestMs = edges.reduce((oldest, { from }) => Math.min(oldest, from.party.since), oldestMs);
+      const waits = edges.map(({ from }) => ({ party: from.party, holds: queuesOf(behind.get(from)) }));
+      return { name, slots, waits, unknown };
+    });
+  const queues = queuesOf(first);
+  const names = [...new Set(first.map(({ name }) => name))];
+  return { holder: first[0]?.party, names, circle, queues, count, oldestMs };
 }
 
 /** @param {Readonly<Entry>} entry */

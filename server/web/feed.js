@@ -107,6 +107,7 @@ export class Feed {
    */
   #line({ event, name, party, reason }, atMs) {
     const because = reason === undefined ? null : element("bdi", { class: "hint" }, ` (${reason})`);
+    const isConversion = party.token !== undefined && (event === "waiting" || event === "gave-up");
     return element(
       "li",
       { "data-event": event },
@@ -116,7 +117,7 @@ export class Feed {
         "p",
         {},
         element("bdi", { class: "who" }, nameOf(party)),
-        ` ${VERBS[event] ?? event} `,
+        ` ${VERBS[event] ?? event} ${isConversion ? "a conversion of " : ""}`,
         nameButton(name, this.#onOpen),
         because,
       ),

@@ -61,7 +61,8 @@ export class Trouble {
    * nor a client that loses its connection causes an event.
    */
   look() {
-    for (const { queues } of this.#blockers.slice(0, BLOCKERS_MAX)) {
+    for (const { names, queues } of this.#blockers.slice(0, BLOCKERS_MAX)) {
+      for (const name of names.slice(0, NAMES_MAX)) this.#board.doubt(name);
       for (const { name } of queues.slice(0, NAMES_MAX)) this.#board.doubt(name);
     }
   }
@@ -110,20 +111,21 @@ export class Trouble {
   }
 
   /** @param {Blocker & { readonly isUrgent: boolean }} blocker */
-  #blocker({ holder, circle, queues, count, isUrgent }) {
+  #blocker({ holder, names, circle, queues, count, isUrgent }) {
     const lines = linesOf(queues);
     const shown = lines.slice(0, LINES_MAX);
     const who = holder ? nameAndHostOf(holder) : "Another process";
     const isCircle = circle.length > 0;
-    const [{ name, slots } = { name: "" }, ...others] = queues;
+    const [queue, ...others] = queues;
     const title = isCircle
       ? element("bdi", {}, `${circle.map(nameAndHostOf).join(" and ")} wait for each other`)
-      : slots !== undefined && others.length === 0
+      : queue?.slots !== undefined && others.length === 0
       ? element(
         "span",
         {},
-        element("bdi", {}, name),
-        ` has ${plural(slots, "slot")}, and ${plural(count, "request")} too many`,
+        element("bdi", {}, queue.name),
+        ` has ${plural(queue.slots, "slot")}, and `,
+        `${plural(queue.waits.length + queue.unknown, "request")} too many`,
       )
       : element("span", {}, element("bdi", {}, who), ` blocks ${plural(count, "request")}`);
     return element(
@@ -136,7 +138,7 @@ export class Trouble {
           { class: "culprit" },
           "Each holds what the other wants. If none of them gives up, break one of these locks.",
         )
-        : this.#facts(holder, queues),
+        : this.#facts(holder, names),
       element(
         "ol",
         { class: "line-up", "aria-label": "Who waits" },
@@ -150,14 +152,12 @@ export class Trouble {
 
   /**
    * @param {Party | undefined} holder
-   * @param {readonly Queue[]} queues
+   * @param {readonly string[]} held
    */
-  #facts(holder, queues) {
-    const names = queues.slice(0, NAMES_MAX).map(({ name }) =>
-      element("span", {}, nameButton(name, this.#onOpen))
-    );
-    if (queues.length > names.length) {
-      names.push(element("span", { class: "hint" }, `${counted(queues.length - names.length)} more`));
+  #facts(holder, held) {
+    const names = held.slice(0, NAMES_MAX).map((name) => element("span", {}, nameButton(name, this.#onOpen)));
+    if (held.length > names.length) {
+      names.push(element("span", { class: "hint" }, `${counted(held.length - names.length)} more`));
     }
     /** @type {[string, (Node | string)[]][]} */
     const facts = [["holds", names]];

@@ -178,3 +178,27 @@ rule(
     deepEqual(await within("the resync", again.hear()), { push: "resync", watch: 3, seq: 1 });
   },
 );
+
+rule("[P-55] a watch is told when a conversion has to wait, and how that ends", async ({ connect }) => {
+  const [watcher, a, b] = [await connect(), await connect({ name: "a" }), await connect({ name: "b" })];
+  await watcher.ask({ id: 10, op: "watch" });
+  const next = async () => {
+    const { event, party } = await within("an event", watcher.hear());
+    return [event, party.client.name, party.mode, party.convertingTo].join(" ").trim();
+  };
+  for (const each of [a, b]) await each.ask({ id: 2, op: "acquire", name: "x", mode: "CR" });
+  deepEqual([await next(), await next()], ["granted a CR", "granted b CR"]);
+  await a.ask({ id: 3, op: "convert", lock: 2, mode: "EX", wait: 0 });
+  const steps = [
+    [a, { op: "convert", lock: 2, mode: "PR" }, "converted a PR"],
+    [b, { op: "convert", lock: 2, mode: "EX" }, "waiting b CR EX"],
+    [b, { op: "cancel", request: 11 }, "gave-up b CR"],
+    [b, { op: "convert", lock: 2, mode: "PW", wait: 300 }, "waiting b CR PW", "gave-up b CR"],
+    [a, { op: "convert", lock: 2, mode: "EX" }, "waiting a PR EX"],
+    [b, { op: "release", lock: 2 }, "released b CR", "converted a EX"],
+  ] as const;
+  for (const [index, [client, request, ...expected]] of steps.entries()) {
+    await client.say({ id: 10 + index, ...request });
+    for (const event of expected) deepEqual(await next(), event);
+  }
+});

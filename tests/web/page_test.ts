@@ -166,9 +166,32 @@ test("those who wait for each other are told as a circle", async ({ daemon, clie
 test("of slots it tells that there are too few", async ({ daemon, client, visit }) => {
   await using other = await connect(daemon.url);
   for (let slot = 0; slot < 2; slot++) await client.acquire("build", { slots: 2 });
+  await other.acquire("a");
   other.acquire("build", { slots: 2 }).catch(whateverItIs);
+  await using third = await connect(daemon.url);
+  third.acquire("a").catch(whateverItIs);
   const seen = await visit();
+  await seen.shows("#trouble-list", /waits for a/);
   await seen.shows("#trouble-list h2", /^build has 2 slots, and 1 request too many$/);
+});
+
+test("who keeps out a path lock or a conversion is named", async ({ daemon, directory, client, visit }) => {
+  await using other = await startDaemon(directory);
+  await using far = await connect(other.url, { name: "far-away" });
+  await using near = await connect(daemon.url, { name: "near" });
+  await far.acquire("docs", { tree: true });
+  await near.acquire("site/a", { tree: true });
+  await near.acquire("x", { mode: "PR" });
+  const lock = await client.acquire("x", { mode: "PR" });
+  const seen = await visit();
+  await seen.shows("#trouble-title", /^All is well$/);
+  for (const path of ["docs/a", "site"]) client.acquire(path, { tree: true }).catch(whateverItIs);
+  lock.convert("EX").catch(whateverItIs);
+  await seen.shows("body", /waits for a conversion of x/);
+  await seen.shows(
+    "#trouble-list",
+    /^near .* blocks 2 requests holds x ?site\/a .*far-away .* holds docs since/,
+  );
 });
 
 test("a holder that only another daemon knows is named", async ({ client, directory, visit }) => {

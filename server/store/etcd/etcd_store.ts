@@ -1861,6 +1861,7 @@ export class EtcdStore implements Store {
     this.#deadlines.remove(known);
     // What ended the lock comes next, and ends the conversion, too.
     if (known.request.state === "ended") return;
+    this.#answers.happened("gave-up", known.request);
     const conversion = this.#localOf(known.request)?.conversion;
     if (conversion?.request !== known.id || !conversion.isWaiting || conversion.isLeaving) return;
     const message = `Cannot convert ${conversion.lock.place.name}: its wait was removed from etcd`;
@@ -1898,6 +1899,7 @@ export class EtcdStore implements Store {
         return this.#ended(event);
       case "converting":
         this.#tellHolders(event.conversion.place, event.conversion.mode);
+        this.#answers.happened("waiting", event.conversion.request);
         return this.#expectEnd(event.conversion);
       case "converted": {
         if (event.conversion) this.#deadlines.remove(event.conversion);

@@ -227,3 +227,14 @@ Deno.test("resultText has one document in json, and one a line in jsonl; other f
   equal(text("table", names), "for people");
   throws(() => text("yaml", names), UsageError);
 });
+
+Deno.test("explanationText calls no name free that a path lock is above or below", () => {
+  const none = { held: [], waiting: [], heldCount: 0, waitingCount: 0, outside: null };
+  const holder = { session: "s", request: 1, mode: "EX", since: NOW, path: "site/a" } as const;
+  const below = { ...none, name: "site/*", held: [holder], heldCount: 1 };
+  const covered = "not held itself, but a path above or below it is";
+  for (const [name, state] of [["site", covered], ["site/a/b", covered], ["site/ab", "free"]] as const) {
+    const text = explanationText([{ ...none, name }, below], NOW);
+    equal(text.split("  held")[0], `${name}\n  ${state}\n\npath locks on site and below\n`);
+  }
+});

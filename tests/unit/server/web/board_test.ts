@@ -1,7 +1,8 @@
 import { deepEqual, equal, ok } from "node:assert/strict";
 import type { EventName, NameState, Party } from "../../../../client/protocol/messages.ts";
-import { MODES } from "../../../../client/protocol/modes.ts";
+import { type Mode, MODES } from "../../../../client/protocol/modes.ts";
 import { compatible } from "../../../../server/lock/mode.ts";
+import { modeAt, namesOfPaths } from "../../../../server/lock/paths.ts";
 import { type Blocker, Board, findBlockers, type Queue, STUCK_MS } from "../../../../server/web/board.js";
 
 const NOW = 1_000_000;
@@ -242,23 +243,65 @@ Deno.test("findBlockers: a conversion that waits is behind the other holders, an
   deepEqual(told(findBlockers(alone, NOW + STUCK_MS)), ["y 1: a(x)"]);
 });
 
-Deno.test("findBlockers: an older holder is blamed only if its mode conflicts with what is wanted", () => {
-  for (const mode of MODES) {
-    for (const wanted of MODES.slice(1)) {
-      const held = [party(1, { session: "old", mode }), party(2, { session: "x" })];
-      const waits = state("a", held, [party(3, { session: "y", mode: wanted })]);
-      const converts = state("a", [...held, party(3, { session: "y", mode: "NL", convertingTo: wanted })]);
-      for (const board of [boardWith(waits), boardWith(converts)]) {
-        findBlockers(board, NOW);
-        const blamed = compatible(mode, wanted) ? "x" : "old";
-        deepEqual(told(findBlockers(board, NOW + STUCK_MS)), [`${blamed} 1: a(y)`], `${mode} ${wanted}`);
-      }
+Deno.test("findBlockers: a holder is blamed if and only if the daemon finds it in the way", () => {
+  const locks = MODES.flatMap((mode) =>
+    ["a", "a/b", "a/b/c", "a/bc"].flatMap((name) => [
+      { name, names: [name], wanted: { mode }, told: { mode } },
+      { name, names: namesOfPaths([name]), wanted: { mode, paths: [name] }, told: { mode, path: name } },
+    ])
+  );
+  for (const held of locks) {
+    for (const asked of locks) {
+      const board = new Board();
+      happen(board, "granted", held.name, party(1, { session: "x", ...held.told }));
+      happen(board, "waiting", asked.name, party(2, asked.told));
+      const blocks = held.names.some((name) =>
+        asked.names.includes(name) && !compatible(modeAt(held.wanted, name), modeAt(asked.wanted, name))
+      );
+      deepEqual(
+        findBlockers(board, NOW + STUCK_MS).map(({ holder, names }) => [holder?.session, ...names]),
+        [blocks ? ["x", held.name] : [undefined, asked.name]],
+        JSON.stringify([held, asked]),
+      );
     }
   }
 });
 
-Deno.test("findBlockers: a holder in NL hides no circle", () => {
-  const board = boardOf("a: x < y 20", "b: y < x 30");
-  happen(board, "granted", "a", party(9, { session: "idle", mode: "NL", since: 0 }));
-  deepEqual(told(findBlockers(board, NOW)), ["y+x 2: b(xa(y))"]);
+/** What is found after steps like `x has a PR`, `y wants a,b`, or `z wants a EX tree`. */
+function toldAfter(...steps: readonly string[]): string[] {
+  const board = new Board();
+  for (const [index, step] of steps.entries()) {
+    const [session = "", verb, names = "", mode = "EX", tree] = step.split(" ");
+    for (const name of names.split(",")) {
+      const who = party(index, { session, mode: mode as Mode, since: index, ...tree && { path: name } });
+      happen(board, verb === "has" ? "granted" : "waiting", name, who);
+    }
+  }
+  return told(findBlockers(board, NOW));
+}
+
+Deno.test("findBlockers: each waiter is behind one that conflicts with its own mode", () => {
+  deepEqual(toldAfter("x has a CR", "y has a PW", "r wants a PR", "w wants a"), ["y 2: a(r w)"]);
+  deepEqual(toldAfter("x has a PR", "w wants a", "r wants a PR"), ["x 2: a(wa(r))"]);
+  deepEqual(toldAfter("x has a PR", "y has b", "m wants a,b PR", "w wants a"), ["y 1: b(m)", "x 1: a(w)"]);
+  deepEqual(toldAfter("x has p", "y has q", "m wants p,a CR", "n wants q,a PW", "w wants a PR"), [
+    "y 2: q(na(w))",
+    "x 1: p(m)",
+  ]);
+});
+
+Deno.test("findBlockers: holders that work hide no circle, however many", () => {
+  for (const mode of ["NL", "PR"]) {
+    const others = Array.from({ length: 50 }, (_, index) => `other${index} has a ${mode}`);
+    deepEqual(toldAfter(...others, "x has a PR", "y has b", "x wants b", "y wants a"), ["y+x 2: b(xa(y))"]);
+  }
+});
+
+Deno.test("findBlockers: a circle may lead through a queue, but not through one slot of several", () => {
+  deepEqual(toldAfter("x has a/1 EX tree", "y wants a PR tree", "x wants a/2 EX tree"), [
+    "x+y 2: a(ya/2(x))",
+  ]);
+  const board = boardOf("a: x z < y 20", "b: y < x 10");
+  board.put({ ...state("a", board.get("a")!.held, board.get("a")!.waiting), slots: 2 });
+  deepEqual(told(findBlockers(board, NOW)), ["z 2: a(yb(x))"]);
 });
