@@ -431,16 +431,18 @@ export class HttpServer {
     if (!socket.writable || error.code === "ECONNRESET") return void socket.destroy();
     const { tcpPort, connections } = this.#options;
     const first = error.rawPacket ?? new Uint8Array();
-    const isNative = first[0] === "{".charCodeAt(0);
-    const isTls = first[0] === TLS_HANDSHAKE;
-    if (isNative || isTls || isGob(first[1])) {
+    const earlier = this.#bySocket.get(socket)?.beginning.trimStart();
+    // Only the beginning of a request tells the protocol: a body may be anything.
+    const [one, two] = earlier ? [] : first;
+    const isNative = one === "{".charCodeAt(0);
+    const isTls = one === TLS_HANDSHAKE;
+    if (isNative || isTls || isGob(two)) {
       const peer = socket.remoteAddress ?? "";
       connections.cameToWrongPort("http", { peer, speaks: isTls ? "TLS" : "the protocol of TCP clients" });
     }
     if (isTls) return void socket.end(TLS_REFUSAL, () => socket.destroy());
     const isLate = error.code === "ERR_HTTP_REQUEST_TIMEOUT";
     if (isLate && !isNative) return void socket.destroy();
-    const earlier = this.#bySocket.get(socket)?.beginning;
     const where = tcpPort === undefined ? "" : `; TCP clients are served on port ${tcpPort}`;
     const message = isLate
       ? "Cannot wait for the request"
@@ -449,6 +451,8 @@ export class HttpServer {
       : error.code === "HPE_INVALID_URL" ||
           /^[A-Z]+ \S* HTTP\/1/.test(new TextDecoder().decode(first.subarray(0, 4_096)))
       ? "Cannot read the request: its method is unknown, its address is not percent-encoded, or a header is not valid"
+      : earlier && /^[A-Z]+ \//.test(earlier)
+      ? "Cannot read the request: a header or chunk is not valid, or Content-Length is not the number of bytes"
       : `Cannot read the request: this port speaks HTTP${where}`;
     socket.end(wrongPortAnswer(first, message, earlier));
   }

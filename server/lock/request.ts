@@ -27,6 +27,7 @@
 import type { ClientProfile, ValueBlock } from "../../client/protocol/messages.ts";
 import type { Mode } from "../../client/protocol/modes.ts";
 import type { Timed } from "../base/deadlines.ts";
+import type { Shares } from "../base/shares.ts";
 import type { Acquire, SessionId } from "./commands.ts";
 import type { Resource } from "./resource.ts";
 
@@ -241,6 +242,8 @@ export class SessionLocks {
     readonly account = "",
     /** Whether its client counts the time to live of each lock itself. */
     readonly countsTtl = false,
+    /** Counts {@link names} for all sessions. */
+    readonly used?: Shares,
   ) {}
 
   continued(): ContinuedRequest[] {
@@ -262,6 +265,8 @@ export class SessionLocks {
     if (this.requests.has(request.id)) return;
     this.requests.set(request.id, request);
     this.names += request.wanted.names.length;
+    // Only those that go on after a restart are above the share.
+    this.used?.addPromised(this.account, request.wanted.names.length);
     addTo(this.requestsOfOwner, request.wanted.owner, request);
   }
 
@@ -269,6 +274,7 @@ export class SessionLocks {
   remove(request: LockRequest): void {
     this.requests.delete(request.id);
     this.names -= request.wanted.names.length;
+    this.used?.add(this.account, -request.wanted.names.length);
     removeFrom(this.requestsOfOwner, request.wanted.owner, request);
   }
 

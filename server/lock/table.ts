@@ -163,7 +163,8 @@ export class LockTable {
   /** Registers a session. */
   openSession(id: SessionId, client?: ClientProfile, _now?: number, terms?: Partial<SessionTerms>): void {
     assert(!this.sessions.has(id), "a session is opened once");
-    this.sessions.set(id, new SessionLocks(id, client, terms?.graceMs, terms?.account, terms?.countsTtl));
+    const { graceMs, account, countsTtl } = terms ?? {};
+    this.sessions.set(id, new SessionLocks(id, client, graceMs, account, countsTtl, this.#used));
   }
 
   /** Ends a session with all its locks and waits. Emits no effect for the session itself. */
@@ -200,7 +201,6 @@ export class LockTable {
     const fraction = (++this.#arrivals % EQUALS_MAX) / EQUALS_MAX;
     const arrival = Math.floor(before.arrival) - before.generations * ARRIVALS_MAX + fraction;
     const request = new LockRequest(session, wanted, arrival, now);
-    this.#used.addPromised(session.account, wanted.names.length);
     request.sinceMs = sinceMs;
     request.ttlMs = ttlMs;
     request.places = places.map(({ name, mode }) => {
@@ -297,7 +297,6 @@ export class LockTable {
       refuseSlots(this.resources, wanted, (name) => this.#slotted.has(name));
     if (refusal) return this.#answers.refused(sessionId, id, refusal);
     const request = new LockRequest(session, wanted, ++this.#arrivals, now);
-    this.#used.add(session.account, names.length);
     request.places = this.#placesFor(request);
     this.#decide(request, now);
   }
@@ -765,7 +764,6 @@ export class LockTable {
   #forget(request: LockRequest): void {
     this.#deadlines.remove(request);
     request.session.remove(request);
-    this.#used.add(request.session.account, -request.wanted.names.length);
     request.state = "ended";
     this.changed(request);
   }

@@ -624,7 +624,8 @@ export class Sessions {
 
   /** Removes a session that has ended, or lives on elsewhere; returns false when it was gone before. */
   #forget(session: Session, livesOn = false): boolean {
-    if (!this.#sessions.has(session.id)) return false;
+    // One that went to another daemon and came back has the same id.
+    if (this.#sessions.get(session.id) !== session) return false;
     this.watches.endSession(session.id);
     this.#sessions.delete(session.id);
     this.#disarm(session);

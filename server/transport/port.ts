@@ -37,7 +37,7 @@ export const TLS_REFUSAL = "\x15\x03\x01\x00\x02\x02\x46";
  * `earlier`: the beginning of its request, if that came before these.
  */
 export function wrongPortAnswer(first: Uint8Array, message: string, earlier = ""): string | Uint8Array {
-  if (first[0] === "{".charCodeAt(0)) {
+  if (first[0] === "{".charCodeAt(0) && earlier === "") {
     return JSON.stringify({ id: null, ok: false, error: { code: "BAD_REQUEST", message } }) + "\n";
   }
   if (isGob(first[1]) && earlier === "") return gobRefusal(message);

@@ -276,6 +276,11 @@ input("[P-89] who came to the wrong port is told the right one, in words of its 
     await say(daemon.httpPort, "ACQUIRE a\n"),
     new RegExp(`^HTTP/1\\.1 400 .* port ${daemon.tcpPort}\n$`, "s"),
   );
+  // A body that is longer than it says is no other protocol.
+  for (const body of ['{"name":"a","reason":"Büro"}', "\x16ü}"]) {
+    const head = `POST /v1/locks HTTP/1.1\r\nHost: localhost\r\nContent-Length: ${body.length}\r\n\r\n`;
+    match(await say(daemon.httpPort, head + body), /^HTTP\/1\.1 400 .* is not the number of bytes\n$/s);
+  }
   // Terraform has methods of its own.
   for (const method of ["GET", "LOCK"]) {
     const response = await fetch(`http://127.0.0.1:${daemon.tcpPort}/livez`, { method });

@@ -302,7 +302,9 @@ export class DirectoryStore extends LockTable implements Store {
       const endsMs = before.endsMs === null ? Infinity : before.endsMs - this.#epochMs;
       if (place?.token === 0) { for (const name of wanted.names) waited.add(name); }
       else if (place && (why !== undefined || endsMs <= now)) {
-        const reason = why === undefined ? "expired" : "broken";
+        // The journal has rounded both times.
+        const isLast = endsMs >= before.sinceMs - this.#epochMs + (wanted.maxHoldMs ?? Infinity) - 1;
+        const reason = why !== undefined ? "broken" : isLast ? "max-hold" : "expired";
         lost.push({
           lock: request,
           name: withoutSlot(place.name),

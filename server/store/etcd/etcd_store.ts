@@ -1798,6 +1798,8 @@ export class EtcdStore implements Store {
       this.#deadlines.remove(reply);
       if (!asker) return await answer();
       await (asker.reading = asker.reading.then(answer));
+      // Its client has left.
+      if (!reply.isGiven) this.#close(reply);
     };
     this.#countUntil(reply, this.#work.run(read()));
   }

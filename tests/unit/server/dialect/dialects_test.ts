@@ -11,7 +11,12 @@ import { NO_NONCE, readTextLine, TextConversation } from "../../../../server/dia
 // What only shows when a store takes its time to answer; the rules themselves are proved in
 // tests/conformance/legacy_json_test.ts.
 import { OPEN_ACCESS } from "../../../../server/session/access.ts";
+import { EtcdStore } from "../../../../server/store/etcd/etcd_store.ts";
 import type { Store } from "../../../../server/store/store.ts";
+import { startOnEtcd } from "../../../support/daemon.ts";
+import { within } from "../../../support/eventually.ts";
+import { FakeEtcd } from "../../../support/fake_etcd.ts";
+import { connectRaw } from "../../../support/raw_peer.ts";
 import { SessionBench } from "../../../support/session_bench.ts";
 import { ScriptedSessions } from "./scripted_sessions.ts";
 import { ANY_TEXT } from "../../../support/any_text.ts";
@@ -374,6 +379,31 @@ Deno.test("[P-15] NativeConversation closes a connection that has resumed a sess
   equal(second({ op: "hello", version: 1, resume: { session, secret }, id: 3 }).id, 3);
   end();
   match(JSON.stringify(second({ op: "ping", id: 4 })), /"push":"closing".*ended by a bye/);
+});
+
+Deno.test("[P-15] a bye that waited does not end a session that has been at another daemon since", async () => {
+  const etcd = new FakeEtcd();
+  const bye = Promise.withResolvers<() => void>();
+  class Store extends EtcdStore {
+    override deferEnd(_session: string, end: () => void): boolean {
+      bye.resolve(end);
+      return true;
+    }
+  }
+  await using one = await startOnEtcd({ etcd, run: "one", Store });
+  await using two = await startOnEtcd({ etcd, run: "two" });
+  await using first = await connectRaw(one, "tcp", { hello: false });
+  const { session, secret } = await first.ask({ id: 1, op: "hello", version: 1, grace: 60_000 });
+  await first.ask({ id: 2, op: "acquire", name: "x" });
+  await first.say({ id: 3, op: "bye" });
+  const end = await bye.promise;
+  const resume = { id: 4, op: "hello", version: 1, resume: { session, secret } };
+  await using second = await connectRaw(two, "tcp", { hello: false });
+  equal((await second.ask(resume)).resumed, true);
+  await using third = await connectRaw(one, "tcp", { hello: false });
+  equal((await third.ask({ ...resume, id: 5 })).locks.length, 1);
+  end();
+  equal((await within("the answer", third.ask({ id: 6, op: "verify", lock: 2 }))).ok, true);
 });
 
 Deno.test("[P-18] NativeConversation says nothing of it on a store that always vouches", () => {

@@ -62,3 +62,27 @@ for (const [what, open] of Object.entries(STAGES)) {
     });
   }
 }
+
+const ON_NFS = (options = {}) => new DirectoryStage({ over: "nfs", ...options });
+
+for (const [what, open] of Object.entries({ ...STAGES, "NFS": ON_NFS })) {
+  Deno.test(`[P-92] what was refused on ${what} counts for no limit, however often`, async () => {
+    await using stage = open({ limits: { locksMax: 8, lockFilesMax: 8, waitersPerSessionMax: 1 } });
+    const [store, session] = [stage.home("a"), "a" as SessionId];
+    let request = 0;
+    const ask = async (names: string[], more: { waitMs: number; owner?: string }) => {
+      store.acquire({ session, request: ++request, names, mode: "EX", ...more }, stage.nowMs);
+      await stage.settle();
+      await stage.at(stage.nowMs + more.waitMs);
+      return stage.effects.splice(0).map((effect) => "code" in effect ? effect.code : effect.type).join();
+    };
+    equal(await ask(["x"], { waitMs: 0, owner: "o" }), "granted");
+    for (let round = 0; round < 10; round++) {
+      equal(await ask(["x", `y${round}`], { waitMs: 0 }), "BUSY");
+      equal(await ask(["x", `y${round}`], { waitMs: 10 }), "LIMIT");
+      equal(await ask(["x"], { waitMs: 10, owner: "o" }), "DEADLOCK");
+      equal(await ask(["x"], { waitMs: 10 }), "TIMEOUT");
+    }
+    equal(await ask([..."abcdef"], { waitMs: 0 }), "granted");
+  });
+}

@@ -414,19 +414,24 @@ Deno.test("what stays of old journals is deleted at a start, when it is a week o
   }
 });
 
-Deno.test("[P-34] a lock whose time to live ended while no daemon had it is lost, not held", () => {
-  using bench = new StoreBench();
-  const one = bench.daemon({ saves: true });
-  one.store.openSession("g" as SessionId, undefined, bench.nowMs, { graceMs: GRACE_MS });
-  const wanted = { names: ["x"], mode: "EX", waitMs: 0, ttlMs: 1_000 } as const;
-  one.store.acquire({ session: "g" as SessionId, request: 1, ...wanted }, bench.nowMs);
-  one.work();
-  one.kill();
-  bench.pass(1_001);
-  const other = bench.daemon({ saves: true });
-  equal(other.adopt("g")?.lost[0]?.reason, "expired");
-  equal(other.verified(1, "g"), undefined);
-  other.grant(2, "EX");
+Deno.test("[P-34] [P-35] a lock whose time ended while no daemon had it is lost, not held", () => {
+  const ends = [["expired", { ttlMs: 1_000 }], ["expired", { ttlMs: 500, maxHoldMs: 1_000 }], ["max-hold", {
+    maxHoldMs: 1_000,
+  }]] as const;
+  for (const [reason, times] of ends) {
+    using bench = new StoreBench();
+    const one = bench.daemon({ saves: true });
+    one.store.openSession("g" as SessionId, undefined, bench.nowMs, { graceMs: GRACE_MS });
+    const wanted = { names: ["x"], mode: "EX", waitMs: 0, ...times } as const;
+    one.store.acquire({ session: "g" as SessionId, request: 1, ...wanted }, bench.nowMs);
+    one.work();
+    one.kill();
+    bench.pass(1_001);
+    const other = bench.daemon({ saves: true });
+    equal(other.adopt("g")?.lost[0]?.reason, reason);
+    equal(other.verified(1, "g"), undefined);
+    other.grant(2, "EX");
+  }
 });
 
 Deno.test("[I-12] a lock that was never told to a client is free at once", () => {

@@ -554,6 +554,17 @@ Deno.test("[P-86] EtcdStore holds a client up whose commands are refused, and st
   equal(store.backlogOf(session), undefined);
 });
 
+Deno.test("[P-86] EtcdStore holds nobody up for the reads of a session that has ended", async () => {
+  await using stage = new FakeEtcdStage({ daemons: 1 });
+  const [store, a, b] = [stage.stores[0] as EtcdStore, "a" as SessionId, "b" as SessionId];
+  for (const session of [a, b]) store.openSession(session, undefined, 0, { graceMs: 0, account: "eve" });
+  for (let request = 2; !store.backlogOf(b) && request < 100_000; request++) store.who(b, request, "x");
+  await Promise.all([store.endSession(b), stage.settle()]);
+  store.who(a, 2, "x");
+  equal(store.backlogOf(a), undefined);
+  await stage.settle();
+});
+
 Deno.test("[P-86] EtcdStore does not hold a client up whose conversions wait for others", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
   const [store] = stage.stores as [EtcdStore];
