@@ -81,9 +81,11 @@ export class Connection implements TransportEvents {
     return this.#transport?.renewer;
   }
 
-  /** Sends a frame; does nothing when the connection has ended. */
-  send(frame: string): void {
-    if (!this.#isOver) this.#transport!.send(frame);
+  /** Sends a frame; returns false when the connection has ended. */
+  send(frame: string): boolean {
+    if (this.#isOver) return false;
+    this.#transport!.send(frame);
+    return true;
   }
 
   /**
@@ -169,6 +171,9 @@ interface Pending {
   readonly op: Operation;
   /** How many requests had been sent with this one; undefined while it is still to be sent. */
   place: number | undefined;
+  /** Whether it was ever given to a connection: a server may have it. */
+  wasWritten?: boolean;
+  isWithdrawn?: boolean;
   /** What to repeat over another connection; undefined for a request that belongs to one connection. */
   readonly frame: string | undefined;
   /** What it changes, if a later request can change that again: the mode, `ttl` or value of a lock. */
@@ -189,7 +194,7 @@ interface Pending {
  */
 export class Requests {
   readonly #clock: Clock;
-  readonly #write: (frame: string) => void;
+  readonly #write: (frame: string) => boolean;
   readonly #pending = new Map<number, Pending>();
   /** The ids of renewals that are still to be sent, and of other requests, which go after them. */
   readonly #renewals = new Set<number>();
@@ -202,10 +207,10 @@ export class Requests {
   #end: ConnectionError | undefined;
 
   /**
-   * @param write Sends one frame, or does nothing while there is no connection.
+   * @param write Sends one frame, or returns false while there is no connection.
    * @param lastId The ids begin after it: those of a session must rise.
    */
-  constructor(clock: Clock, write: (frame: string) => void, lastId: number = 0) {
+  constructor(clock: Clock, write: (frame: string) => boolean, lastId: number = 0) {
     this.#lastId = lastId;
     this.#clock = clock;
     this.#write = write;
@@ -278,7 +283,8 @@ export class Requests {
     if (pending === undefined) return;
     pending.place = ++this.#sentCount;
     const lateMs = Math.floor(this.#clock.now() - pending.madeMs);
-    this.#write(lateMs > 0 ? sentLate(pending.frame!, lateMs) : pending.frame!);
+    const frame = lateMs > 0 ? sentLate(pending.frame!, lateMs) : pending.frame!;
+    if (this.#write(frame)) pending.wasWritten = true;
   }
 
   /** Has the server show what it has read: it may have no other answer yet. */
@@ -298,12 +304,15 @@ export class Requests {
 
   /**
    * Cancels a request, so that it neither waits nor will be done. Resolves to both outcomes when the cancel
-   * and the request have been answered.
+   * and the request have been answered; at once if it was never sent.
    */
   withdraw<T>(
     { id, answer }: Asked<T>,
-  ): Promise<[PromiseSettledResult<CancelAnswer>, PromiseSettledResult<T>]> {
-    return Promise.allSettled([this.ask("cancel", { request: id }), answer]);
+  ): Promise<[PromiseSettledResult<CancelAnswer | void>, PromiseSettledResult<T>]> {
+    const pending = this.#pending.get(id);
+    if (pending) pending.isWithdrawn = true;
+    const cancel = pending && !pending.wasWritten ? this.fail(id) : this.ask("cancel", { request: id });
+    return Promise.allSettled([cancel, answer]);
   }
 
   /** Whether a request is unanswered that can be repeated over another connection. */
@@ -335,9 +344,10 @@ export class Requests {
   /**
    * Repeats the unanswered requests, in their original order, but those that the server still has: a refusal
    * may be on its way, and a convert that is sent again after that begins anew. Nor is one repeated that
-   * could undo a later one, whose answer may come first: it is rejected.
+   * could undo a later one, whose answer may come first: it is rejected. So is an acquire that was withdrawn
+   * and is not `held`: it would be granted before its cancel, and a minimum hold would outlast that.
    */
-  repeat(waiting: ReadonlySet<number>): void {
+  repeat(waiting: ReadonlySet<number>, held: ReadonlySet<number>): void {
     this.#renewals.clear();
     this.#others.clear();
     this.#sentCount = this.#readCount;
@@ -349,7 +359,8 @@ export class Requests {
       if (frame === undefined || waiting.has(id)) continue;
       // Others may have set a value between two converts.
       const later = subject === undefined ? [] : [subject, subject.replace("set", "convert")];
-      if (!later.some((each) => lastIds.get(each)! > id)) this.#pass(id);
+      if (op === "acquire" && pending.isWithdrawn && !held.has(id)) this.fail(id);
+      else if (!later.some((each) => lastIds.get(each)! > id)) this.#pass(id);
       else {
         const message = `Cannot ${op}: a later one took its place`;
         this.fail(id, errorFrom({ code: "CANCELLED", message }, call));
@@ -373,7 +384,8 @@ export class Requests {
   }
 
   /** Rejects a request that will not be answered. */
-  fail(id: number, error: unknown): void {
+  fail(id: number, error?: unknown): void {
+    this.#others.delete(id);
     this.#pending.get(id)?.reject(error);
     this.#pending.delete(id);
   }

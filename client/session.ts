@@ -94,7 +94,7 @@ export class Session implements ConnectionListener, LockSession {
   private constructor(options: SessionOptions) {
     this.#options = options;
     this.clock = options.clock;
-    this.requests = new Requests(options.clock, (frame) => this.#connection?.send(frame));
+    this.requests = new Requests(options.clock, (frame) => this.#connection?.send(frame) ?? false);
   }
 
   /**
@@ -382,7 +382,7 @@ export class Session implements ConnectionListener, LockSession {
       this.#beginLeases(hello, sentMs);
     } else {
       // Repeats requests first: a listener that is told of a loss may send new ones, and ids must rise.
-      this.requests.repeat(new Set(hello.waiting));
+      this.requests.repeat(new Set(hello.waiting), new Set(hello.locks?.map(({ lock }) => lock)));
       // Another daemon does not know them, nor does the same one if it was restarted.
       for (const [id, { prefix }] of this.#watches) {
         connection.send(JSON.stringify({ id, op: "watch", prefix }));

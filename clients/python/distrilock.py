@@ -719,6 +719,7 @@ class _Request:
         self.op = op
         self.fields = fields
         self.sent = math.inf
+        self.was_written = False  # to any connection: a server may have it
         self.answer: Message = {}
         self.error: Optional[Exception] = None
         # Called with a good answer, before the thread looks at what the server said later.
@@ -831,6 +832,7 @@ class _Session:
         self._requests[request.id] = request
         if self._socket is not None:
             self._output += frame
+            request.was_written = True
 
     def ask(
         self,
@@ -863,7 +865,7 @@ class _Session:
             raise
 
     def _cancel(self, request: _Request) -> None:
-        if request.op not in ("acquire", "convert"):
+        if request.op not in ("acquire", "convert") or not request.was_written:
             self._requests.pop(request.id, None)  # It is not sent again over the next connection.
         elif request.id and request.error is None:
             if request.op == "acquire":  # A conversion that was done before its cancel came stays done.
@@ -1245,11 +1247,17 @@ class _Session:
             if one.id not in waiting and any(other.id > one.id for other in later):
                 del self._requests[one.id]
                 one.settle({}, LockError(f"Cannot {one.op}: a later one took its place", "CANCELLED"))
+        alive = {lock["lock"] for lock in answer.get("locks", [])} | waiting
+        cancelled = {one.fields["request"] for one in self._requests.values() if one.op == "cancel"}
+        for one in list(self._requests.values()):
+            one.was_written = True
+            # One that was cancelled would be granted before its cancel, and a minimum hold would outlast that.
+            if one.op == "acquire" and one.id in cancelled and one.id not in alive:
+                del self._requests[one.id]
         # A request that is sent again under its id is the same request [P-25, P-30, P-42]. But one that waits may
         # be refused at this moment, and a convert would then begin anew.
         again = [request.late_frame() for request in self._requests.values() if request.id not in waiting]
         self._output = bytearray(b"".join(again))
-        alive = {lock["lock"] for lock in answer.get("locks", [])} | waiting
         lost = {loss["lock"]: _loss(loss) for loss in answer.get("lost", [])}
         for lock_id, known in self._locks.copy().items():
             if lock_id in lost or lock_id not in alive:

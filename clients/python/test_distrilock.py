@@ -571,6 +571,14 @@ class ClientTest(unittest.TestCase):
             with self.other.lock("a", wait=PATIENCE):
                 pass
 
+    def test_wait_that_ended_before_it_reached_the_server_takes_no_name_later(self) -> None:
+        with distrilock.connect(RELAY, grace=300) as client, client.lock("a") as lock:
+            command("freeze")
+            self.assertRaises(distrilock.LockTimeout, client.acquire, "ghost", wait=0.1, at_least=60)
+            command("cut")
+            self.assertEqual(client.who("a")["held"][0]["token"], lock.token)
+            self.assertEqual(client.who("ghost")["heldCount"], 0)
+
     def test_cut_connection_without_a_grace_loses_the_lock(self) -> None:
         with distrilock.connect(RELAY) as client:
             lock = client.acquire("a")

@@ -1070,6 +1070,24 @@ Deno.test("Client.acquire that is aborted while there is no connection is reject
   equal(server.received.length, 0);
 });
 
+Deno.test("[I-4] what was aborted before it reached the server is not sent after a resume", async () => {
+  const opened = await openGraceful();
+  const lock = await grantedLock(opened, "c", { mode: "PR" });
+  const controller = new AbortController();
+  const { signal } = controller;
+  const lost = opened.client.acquire("a", { signal, atLeast: 60_000 });
+  const { id } = opened.server.take("acquire");
+  opened.server.cut();
+  const unsent = [opened.client.acquire("b", { signal, atLeast: 60_000 }), lock.convert("EX", { signal })];
+  await settle();
+  controller.abort(new Error("enough"));
+  await Promise.all([lost, ...unsent].map((wait) => rejects(wait, { message: "enough" })));
+  await resumeWith(opened, { locks: [{ lock: lock.id, name: "c", mode: "PR", token: lock.token }] });
+  const { server } = opened.network;
+  deepEqual([server.take("cancel").request, server.received], [id, []]);
+  deepEqual([lock.held, lock.mode], [true, "PR"]);
+});
+
 Deno.test("[I-17] Client.acquire ends when its wait is over and there is no connection to hear of it", async () => {
   const opened = await openGraceful();
   const acquiring = opened.client.acquire("a", { wait: 2_000 });
