@@ -54,7 +54,7 @@ export type Unauthenticated = Fault<"UNAUTHENTICATED">;
 export interface Gate {
   /** Whether clients without an access key have any rights. */
   readonly admitsStrangers: boolean;
-  /** When the next access ends by itself, in milliseconds since 1970, or Infinity. */
+  /** When the next access may end by itself, in milliseconds since 1970; Infinity if none ever does. */
   readonly nextEndWallMs: number;
   /**
    * Returns the access for an access key; without one, that of anonymous clients. `peer` is the address of

@@ -37,7 +37,6 @@ export class AccessKeyGate implements Gate {
    */
   readonly #blindingKey = randomBytes(BLINDING_KEY_BYTES);
   #entries: ReadonlyMap<string, AccessKeyEntry> = new Map();
-  #nextEndWallMs = Infinity;
   #refusedCount = 0;
   #complainedMs = -Infinity;
 
@@ -52,7 +51,6 @@ export class AccessKeyGate implements Gate {
     this.#entries = new Map(
       entries.map((entry) => [entry.digest ? this.#blind(entry.digest) : STRANGER, entry]),
     );
-    this.#nextEndWallMs = -Infinity;
   }
 
   get admitsStrangers(): boolean {
@@ -61,11 +59,9 @@ export class AccessKeyGate implements Gate {
 
   get nextEndWallMs(): number {
     const now = this.#clock.wallMs();
-    if (this.#nextEndWallMs <= now) {
-      const ends = [...this.#entries.values()].map(({ expiresWallMs }) => expiresWallMs);
-      this.#nextEndWallMs = Math.min(Infinity, ...ends.filter((end) => end > now));
-    }
-    return this.#nextEndWallMs;
+    // One that has expired does so again some day, if the clock is set back.
+    const ends = this.#entries.values().map(({ expiresWallMs: end }) => end > now ? end : Number.MAX_VALUE);
+    return Math.min(...ends);
   }
 
   identify(accessKey: string | undefined, peer?: string): Access | Unauthenticated {

@@ -125,6 +125,8 @@ class WebSocketConnection extends Connection implements Wire {
     socket.on("end", () => reading.then(cut));
     socket.resume();
     if (early.length > 0) reading = this.#read(early);
+    // It may have ended while its upgrade waited for its turn.
+    if (socket.readableEnded) void reading.then(cut);
   }
 
   get unsentBytes(): number {

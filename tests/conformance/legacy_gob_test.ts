@@ -276,3 +276,27 @@ Deno.test("[L-16] the kernel asks after silent peers within half a minute, and g
     deepEqual(userTimeouts(port), [60_000, 60_000]);
   }
 });
+
+Deno.test("[L-10] [P-13] a WebSocket that ends while its upgrade waits for its turn is closed", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path);
+  const upgrade = new TextEncoder().encode(
+    "GET /distrilock HTTP/1.1\r\nHost: localhost\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n" +
+      "Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n",
+  );
+  using all = new DisposableStack();
+  const sockets = [];
+  for (let count = 0; count < 200; count++) {
+    sockets.push(all.use(await Deno.connect({ port: daemon.httpPort })));
+  }
+  const closed = sockets.map(async (socket) => {
+    await socket.write(upgrade);
+    await socket.closeWrite();
+    await readCount(socket, 1_000);
+  });
+  await within("the daemon closes all", Promise.all(closed));
+  await eventually("no session is left", async () => {
+    const response = await fetch(`http://127.0.0.1:${daemon.httpPort}/v1/status`);
+    return (await response.json()).counts.sessions === 0;
+  });
+});

@@ -102,7 +102,10 @@ Deno.test("[P-84] AccessKeyGate says when the next access key ends, and ends it 
   notEqual(bob.ended, undefined);
   equal(gate.nextEndWallMs, Date.UTC(2027, 0, 3));
   clock.ms *= 2;
-  equal(gate.nextEndWallMs, Infinity);
+  equal(gate.nextEndWallMs, Number.MAX_VALUE, "it has to be asked again: the clock may be set back");
+  clock.ms = 0;
+  equal(gate.nextEndWallMs, Date.UTC(2027, 0, 2));
+  equal(setUp(line("alice", ALICE, "read:*")).gate.nextEndWallMs, Infinity);
 });
 
 Deno.test("AccessKeyGate logs refusals once a second, with the address, and no access key", () => {
