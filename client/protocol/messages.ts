@@ -189,6 +189,8 @@ export interface Party {
   readonly path?: string;
   /** The number of the slot that it holds, counted from 0; for several slots, the first. */
   readonly slot?: number;
+  /** Of a wait for slots, or for `any` of several names: how many it needs. */
+  readonly take?: number;
 }
 
 /** One step of a cycle of waits: this party waits for `name`, which the next one holds or waits for. */

@@ -380,6 +380,7 @@ const PARTY: { readonly [F in keyof Party]-?: Word } = {
   convertingTo: "mode?",
   path: "text?",
   slot: "count?",
+  take: "count?",
 };
 
 /** The fields of the records of `messages.ts`, for the checks of answers and pushes. */

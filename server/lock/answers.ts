@@ -192,8 +192,16 @@ export class Answers {
   }
 
   /** Reports an event to watches. */
-  happened(what: Happening["what"], { places }: LockRequest, reason?: string): void {
+  happened(what: Happening["what"], request: LockRequest, reason?: string): void {
     if (!this.onHappening) return;
+    const { places, hasWaited, state, wanted: { names, mode, slots } } = request;
+    // A wait for any of several names ends also at those that were not chosen.
+    const endsWait = hasWaited && (what === "granted" || (what === "gave-up" && state !== "held"));
+    for (const name of endsWait && slots === undefined && places.length < names.length ? names : []) {
+      if (places.some(({ resource }) => resource.name === name)) continue;
+      const party = partyOf({ request, resource: { name }, mode, token: 0 }, this.#epochMs());
+      this.onHappening({ what: "gave-up", name, party });
+    }
     let last: string | undefined;
     for (const place of places) {
       const name = withoutSlot(place.resource.name);
@@ -233,7 +241,7 @@ interface ToldRequest extends Pick<LockRequest, "id" | "sinceMs" | "endsMs"> {
  */
 export function partyOf(place: ToldPlace & { readonly request: ToldRequest }, epochMs: number): Party {
   const { request, resource } = place;
-  const { session, id, wanted: { owner, reason, labels }, conversion } = request;
+  const { session, id, wanted: { owner, reason, labels, take }, conversion } = request;
   const path = pathAt(request.wanted, resource.name);
   // At the directories above its path a lock has other modes and tokens.
   const { mode, token } = path === undefined
@@ -257,6 +265,7 @@ export function partyOf(place: ToldPlace & { readonly request: ToldRequest }, ep
     ...(session.daemon === undefined ? {} : { daemon: session.daemon }),
     ...(path === undefined ? {} : { path }),
     ...(token > 0 && request.wanted.slots !== undefined ? { slot: slotOf(resource.name) } : {}),
+    ...(token === 0 && take !== undefined ? { take } : {}),
   };
 }
 

@@ -138,7 +138,11 @@ export class Board {
     const isCovered = (/** @type {string} */ name) =>
       name.startsWith(prefix) && name > after && (next === null || name <= next);
     for (const name of this.names) if (isCovered(name) && !there.has(name)) this.drop(name);
-    for (const state of names) this.put(state);
+    for (const state of names) {
+      this.put(state);
+      // A conversion that waits, or a link of a chain, may be among those that are not listed.
+      if (isShort(state)) this.#doubtful.add(state.name);
+    }
   }
 
   /**
@@ -244,7 +248,7 @@ function sameAs({ session, request }) {
   return (/** @type {Party} */ other) => other.session === session && other.request === request;
 }
 
-/** @param {Entry} entry */
+/** @param {Entry | NameState} entry */
 function isShort({ held, heldCount, waiting, waitingCount }) {
   return heldCount > held.length || waitingCount > waiting.length;
 }
@@ -328,6 +332,7 @@ const FOLLOWED_MAX = 8;
  * @typedef {object} Wait A node of the wait-for graph: one request, however many names it wants.
  * @property {Party} party
  * @property {Readonly<Entry>} entry The first of its names.
+ * @property {number} choices Number of its names, or of the slots of its name.
  * @property {Edge[]} edges
  * @property {number} unknown Number of waiters after it that are not listed.
  */
@@ -397,7 +402,8 @@ function waitGraph(board, stuck) {
       Number(!a.convertingTo) - Number(!b.convertingTo) || a.since - b.since
     )
     .map(({ entry, party }) => {
-      const wait = waits.get(idOf(party)) ?? { party, entry, edges: [], unknown: 0 };
+      const wait = waits.get(idOf(party)) ?? { party, entry, choices: 0, edges: [], unknown: 0 };
+      wait.choices += entry.slots ?? 1;
       waits.set(idOf(party), wait);
       if (party === entry.waiting.at(-1)) wait.unknown += entry.waitingCount - entry.waiting.length;
       return { entry, party, wait };
@@ -409,7 +415,8 @@ function waitGraph(board, stuck) {
   const take = (taker, mode) => {
     for (const key of namesTaken(taker.name, taker.party, mode).map((taken) => taken.join(" "))) {
       const known = takers.get(key) ?? [];
-      if (taker.to ? known.length < FOLLOWED_MAX : known.every(({ to }) => to)) {
+      const hasRoom = known.length < FOLLOWED_MAX || taker.party.slot !== undefined;
+      if (taker.to ? hasRoom : known.every(({ to }) => to)) {
         takers.set(key, [...known, taker]);
       }
     }
@@ -502,16 +509,27 @@ function blame(waits) {
   for (let count = 0; count !== left.length; left = left.filter((wait) => !blamed.has(wait))) {
     count = left.length;
     for (const wait of left) {
-      const { entry, edges } = wait;
-      // Any slot will do.
-      if (edges.every(ends) || (entry.slots && edges.some(ends))) {
-        blamed.set(wait, best(wait, edges.filter(ends)));
+      const ending = wait.edges.filter(ends);
+      const others = wait.edges.filter((edge) => !ends(edge));
+      if (others.length === 0 || (ending.length > 0 && canSpare(wait, others))) {
+        blamed.set(wait, best(wait, ending));
       }
     }
   }
   const endless = left.map((wait) => best(wait, wait.edges.filter((edge) => !ends(edge))));
   for (const edge of endless) blamed.set(edge.from, edge);
   return blamed;
+}
+
+/**
+ * Whether a wait for slots, or for any of several names, has enough without those that `edges` keep from it.
+ *
+ * @param {Wait} wait
+ * @param {readonly Edge[]} edges
+ */
+function canSpare({ entry, choices, party: { take = choices } }, edges) {
+  if (!entry.slots) return choices - new Set(edges.map(({ wanted }) => wanted)).size >= take;
+  return choices - edges.length >= take && !edges.some(({ isQueued }) => isQueued);
 }
 
 /**

@@ -202,3 +202,20 @@ rule("[P-55] a watch is told when a conversion has to wait, and how that ends", 
     for (const event of expected) deepEqual(await next(), event);
   }
 });
+
+rule("[P-55] a wait for any of several names ends at each of them", async ({ connect }) => {
+  const [watcher, a, b] = [await connect(), await connect({ name: "a" }), await connect({ name: "b" })];
+  await watcher.ask({ id: 10, op: "watch" });
+  await a.ask({ id: 2, op: "acquire", names: ["x", "y"], any: 1 });
+  await a.ask({ id: 3, op: "acquire", name: "y" });
+  await b.say({ id: 2, op: "acquire", names: ["x", "y"], any: 1 });
+  deepEqual(await events(watcher, 4), [
+    "1 granted x a2",
+    "2 granted y a3",
+    "3 waiting x b2",
+    "4 waiting y b2",
+  ]);
+  equal((await a.ask({ id: 4, op: "who", name: "y" })).waiting[0].take, 1);
+  await a.ask({ id: 5, op: "release", lock: 2 });
+  deepEqual(await events(watcher, 3), ["5 released x a2", "6 gave-up y b2", "7 granted x b2"]);
+});

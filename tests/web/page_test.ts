@@ -194,6 +194,24 @@ test("who keeps out a path lock or a conversion is named", async ({ daemon, dire
   );
 });
 
+test("a conversion is found also if lists do not show its holder", async ({ daemon, client, visit }) => {
+  await using other = await connect(daemon.url);
+  for (let count = 0; count < 5; count++) await client.acquire("x", { mode: "PR" });
+  (await other.acquire("x", { mode: "PR" })).convert("EX").catch(whateverItIs);
+  const seen = await visit();
+  await seen.shows("#trouble-list h2", /^billing-1 at app3 blocks 1 request$/);
+});
+
+test("a wait for any of several names is no deadlock while one holder works", async ({ daemon, client, visit }) => {
+  await using a = await connect(daemon.url);
+  await using b = await connect(daemon.url);
+  await Promise.all([a.acquire("p1"), client.acquire("p2"), b.acquire("job")]);
+  b.acquire(["p1", "p2"], { any: 1 }).catch(whateverItIs);
+  a.acquire("job").catch(whateverItIs);
+  const seen = await visit();
+  await seen.shows("#trouble-list h2", /^billing-1 at app3 blocks 2 requests$/);
+});
+
 test("a holder that only another daemon knows is named", async ({ client, directory, visit }) => {
   await using other = await startDaemon(directory);
   await using far = await connect(other.url, { name: "far-away" });

@@ -123,6 +123,7 @@ import {
   type Reply,
   type Sending,
   SendOrder,
+  tooLate,
   unavailable,
 } from "./requests.ts";
 import { ANSWER_MS, CANNOT_RESUME, type EtcdSession, EtcdSessions, type Resuming } from "./sessions.ts";
@@ -652,6 +653,8 @@ export class EtcdStore implements Store {
   #blocked(request: LocalRequest, code: "BUSY" | "TIMEOUT"): Refused {
     const { session: { id, client }, wanted, names, key, arrivedMs } = request;
     let waiter = this.#mirror.requests.get(key);
+    // Nobody is in its way: it was granted, and the answer of etcd is late.
+    if (waiter?.state === "held") return tooLate(wanted, `lock ${describeWish(request)}`);
     if (waiter?.state !== "waiting") {
       // Described as a new request, which is not added to the mirror.
       const newcomer = waiter = new LockRequest(new SessionLocks(id, client), wanted, Infinity, arrivedMs);
@@ -2284,6 +2287,8 @@ export class EtcdStore implements Store {
       ? request.refusal
       : timeout?.blockedBy?.length
       ? timeout
+      : now < this.#silentMs && this.available && !this.#sessions.noSpace
+      ? tooLate(wanted, `lock ${describeWish(request)}`)
       : unavailable(wanted, `lock ${describeWish(request)}`, this.#sessions.noSpace);
     this.#answer(request, refusal);
     if (isLeaving) return;

@@ -211,6 +211,12 @@ export function unavailable(command: Command, what: string, fault?: EtcdFault): 
   return refused(command, "STORE_UNAVAILABLE", `Cannot ${what}: ${why}`);
 }
 
+/** The same while etcd answers others. */
+export function tooLate(command: Command, what: string): Refused {
+  const why = "etcd has not decided in time; it is slow, or many requests came first";
+  return refused(command, "STORE_UNAVAILABLE", `Cannot ${what}: ${why}`);
+}
+
 /** Makes the answer to a granted acquire. `epochMs` is the wall clock at monotonic zero. */
 export function granted(request: LocalRequest, epochMs: number): Granted {
   const { session, id, toldMode: mode, places, endsMs, wanted, grantedMs } = request;

@@ -297,11 +297,27 @@ Deno.test("findBlockers: holders that work hide no circle, however many", () => 
   }
 });
 
-Deno.test("findBlockers: a circle may lead through a queue, but not through one slot of several", () => {
+Deno.test("findBlockers: a circle may lead through a queue", () => {
   deepEqual(toldAfter("x has a/1 EX tree", "y wants a PR tree", "x wants a/2 EX tree"), [
     "x+y 2: a(ya/2(x))",
   ]);
-  const board = boardOf("a: x z < y 20", "b: y < x 10");
-  board.put({ ...state("a", board.get("a")!.held, board.get("a")!.waiting), slots: 2 });
-  deepEqual(told(findBlockers(board, NOW)), ["z 2: a(yb(x))"]);
+});
+
+Deno.test("findBlockers: a wait for some slots, or some names, is on a circle only if the others are too few", () => {
+  const [x, z] = ["x", "z"].map((session) => party(7, { session, since: 0 })) as [Party, Party];
+  for (const take of [1, 2]) {
+    const y = party(8, { session: "y", since: 1, take });
+    for (
+      const states of [[{ ...state("a", [x, z], [y]), slots: 2 }], [
+        state("a", [x], [y]),
+        state("c", [z], [y]),
+      ]]
+    ) {
+      const board = boardOf("b: y < x 10");
+      for (const each of states) board.put(each);
+      deepEqual(told(findBlockers(board, NOW)).map((line) => line.split(":")[0]), [
+        take === 1 ? "z 2" : "x+y 2",
+      ]);
+    }
+  }
 });

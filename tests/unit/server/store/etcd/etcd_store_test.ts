@@ -4,7 +4,7 @@
  *
  * @module
  */
-import { deepEqual, equal, ok } from "node:assert/strict";
+import { deepEqual, equal, match, ok } from "node:assert/strict";
 import type { Transaction } from "../../../../../server/store/etcd/calls.ts";
 import { Mirror } from "../../../../../server/store/etcd/mirror.ts";
 import type { EtcdStore } from "../../../../../server/store/etcd/etcd_store.ts";
@@ -1046,6 +1046,30 @@ Deno.test("[P-86] [I-14] EtcdStore grants a wait before hundreds of another clie
   ok(calls < 250, `${calls} came first`);
   for (let turn = 0; turn < 1_000 && store.lockCount < 400; turn++) await turnsPass(1);
   equal(store.lockCount, 400);
+});
+
+Deno.test("[I-17] EtcdStore blames neither a request itself nor a silence when it is decided too late", async () => {
+  for (const fate of ["answer-lost", "request-lost"] as const) {
+    await using stage = new FakeEtcdStage({ daemons: 1 });
+    await playOnStores(stage, "a 1 EX y -> +a1\nb 1 EX z -> +b1");
+    stage.etcd.fate = (transaction) => JSON.stringify(transaction).includes("t/h/x") ? fate : "fine";
+    stage.home("a").acquire(
+      { session: "a" as SessionId, request: 2, names: ["x"], mode: "EX", waitMs: 100 },
+      0,
+    );
+    await breathe();
+    stage.nowMs = 500;
+    stage.home("b").verify({ session: "b" as SessionId, request: 2, lock: 1 }, 500);
+    await breathe();
+    stage.nowMs = 1_000;
+    stage.tick();
+    stage.etcd.fate = () => "fine";
+    await stage.settle();
+    match(
+      stage.effects.find((effect) => effect.type === "refused")?.message ?? "",
+      /has not decided in time/,
+    );
+  }
 });
 
 Deno.test("[P-86] [I-17] EtcdStore has no work with requests that wait for their turn, until etcd is silent", async () => {
