@@ -52,8 +52,8 @@ export class NamePanel {
     this.#dialog.addEventListener("close", () => {
       this.#name = "";
       onClose();
-      // The row from which it was opened may be gone, and the focus with it.
-      if (document.activeElement === document.body) part("locks", HTMLElement).focus();
+      // The row from which it was opened may be gone. Then the focus is nowhere, or still in a dialog.
+      if (document.activeElement?.matches("body, dialog, dialog *")) part("locks", HTMLElement).focus();
     });
   }
 

@@ -356,6 +356,22 @@ test("breaks a lock with the keyboard alone, once its name was typed and a reaso
   await seen.check();
 });
 
+test("the focus goes from within a panel to the table when its row is gone", async ({ client, visit }) => {
+  const seen = await visit();
+  await seen.live();
+  for (let round = 0; round < 3; round++) {
+    const lock = await client.acquire("invoice/42");
+    await seen.page.click(`${ROWS} button`);
+    await lock.release();
+    await seen.shows("#trouble", "Nothing is locked");
+    await seen.page.focus("#name-link");
+    await seen.page.keyboard.press("Escape");
+    await eventually("the focus is back", async () => {
+      return await seen.page.evaluate("document.activeElement.id") === "locks";
+    });
+  }
+});
+
 test("a break does not hit whoever holds the lock by then", async ({ client, visit }) => {
   const first = await client.acquire("invoice/42");
   const seen = await visit();
