@@ -174,6 +174,8 @@ interface Pending {
   /** Whether it was ever given to a connection: a server may have it. */
   wasWritten?: boolean;
   isWithdrawn?: boolean;
+  /** Whether it is an acquire of which the server knew nothing at the last resume. */
+  isNew?: boolean;
   /** What to repeat over another connection; undefined for a request that belongs to one connection. */
   readonly frame: string | undefined;
   /** What it changes, if a later request can change that again: the mode, `ttl` or value of a lock. */
@@ -281,6 +283,8 @@ export class Requests {
   #sendNow(id: number): void {
     const pending = this.#pending.get(id);
     if (pending === undefined) return;
+    // It would be granted before its cancel, and a minimum hold would outlast that.
+    if (pending.isNew && pending.isWithdrawn) return this.fail(id);
     pending.place = ++this.#sentCount;
     const lateMs = Math.floor(this.#clock.now() - pending.madeMs);
     const frame = lateMs > 0 ? sentLate(pending.frame!, lateMs) : pending.frame!;
@@ -344,8 +348,8 @@ export class Requests {
   /**
    * Repeats the unanswered requests, in their original order, but those that the server still has: a refusal
    * may be on its way, and a convert that is sent again after that begins anew. Nor is one repeated that
-   * could undo a later one, whose answer may come first: it is rejected. So is an acquire that was withdrawn
-   * and is not `held`: it would be granted before its cancel, and a minimum hold would outlast that.
+   * could undo a later one, whose answer may come first: it is rejected. So is an acquire that is withdrawn
+   * and not `held`.
    */
   repeat(waiting: ReadonlySet<number>, held: ReadonlySet<number>): void {
     this.#renewals.clear();
@@ -359,8 +363,8 @@ export class Requests {
       if (frame === undefined || waiting.has(id)) continue;
       // Others may have set a value between two converts.
       const later = subject === undefined ? [] : [subject, subject.replace("set", "convert")];
-      if (op === "acquire" && pending.isWithdrawn && !held.has(id)) this.fail(id);
-      else if (!later.some((each) => lastIds.get(each)! > id)) this.#pass(id);
+      pending.isNew = op === "acquire" && !held.has(id);
+      if (!later.some((each) => lastIds.get(each)! > id)) this.#pass(id);
       else {
         const message = `Cannot ${op}: a later one took its place`;
         this.fail(id, errorFrom({ code: "CANCELLED", message }, call));

@@ -1088,6 +1088,28 @@ Deno.test("[I-4] what was aborted before it reached the server is not sent after
   deepEqual([lock.held, lock.mode], [true, "PR"]);
 });
 
+Deno.test("[I-4] what is aborted while it waits its turn to be repeated is not sent", async () => {
+  const opened = await openGraceful();
+  const controller = new AbortController();
+  const { signal } = controller;
+  const acquire = (name: string) => opened.client.acquire(name, { signal, atLeast: 60_000 });
+  const waits = Array.from({ length: 501 }, (_, index) => acquire(`n${index}`));
+  const showRead = async (server: typeof opened.server) => {
+    server.say({ id: server.received.splice(0).find(({ op }) => op === "ping")!.id, ok: true });
+    await settle();
+    return server.received.filter(({ op }) => op === "acquire").length;
+  };
+  equal(await showRead(opened.server), 1);
+  opened.server.cut();
+  await resumeWith(opened, {});
+  controller.abort(new Error("enough"));
+  const rejected = Promise.all(waits.map((wait) => rejects(wait, { message: "enough" })));
+  await settle();
+  equal(await showRead(opened.network.server), 0);
+  opened.network.server.cut();
+  await rejected;
+});
+
 Deno.test("[I-17] Client.acquire ends when its wait is over and there is no connection to hear of it", async () => {
   const opened = await openGraceful();
   const acquiring = opened.client.acquire("a", { wait: 2_000 });
