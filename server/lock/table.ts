@@ -248,11 +248,15 @@ export class LockTable {
   }
 
   /**
-   * Refuses the waits of a continued session that close a circle, some of them in each turn: others have
-   * begun to wait before it was there.
+   * Refuses the waits of a continued session whose time is over. Then those that close a circle, some of them
+   * in each turn: others have begun to wait before it was there. The caller has to {@link retry} their names.
    */
-  protected refuseCircles({ requests }: SessionLocks, now: number): void {
-    for (const request of requests.values()) if (request.state === "waiting") this.#unchecked.add(request);
+  protected checkWaits({ requests }: SessionLocks, now: number): void {
+    for (const request of requests.values()) {
+      if (request.state !== "waiting") continue;
+      if (request.dueMs <= now) this.#timeOut(request);
+      else this.#unchecked.add(request);
+    }
     this.#checkMore(now);
   }
 
@@ -796,11 +800,15 @@ export class LockTable {
       this.#resettle(due.resource, now);
     } else if (due.state === "held") this.#expireLock(due, now);
     else {
-      this.#answers.blocked(due, due.wanted.waitMs === 0 ? "BUSY" : "TIMEOUT");
-      this.#answers.gaveUp(due);
-      this.#end(due, "died");
+      this.#timeOut(due);
       for (const { resource } of due.places) this.#resettle(resource, now);
     }
+  }
+
+  #timeOut(request: LockRequest): void {
+    this.#answers.blocked(request, request.wanted.waitMs === 0 ? "BUSY" : "TIMEOUT");
+    this.#answers.gaveUp(request);
+    this.#end(request, "died");
   }
 
   #expireLock(request: LockRequest, now: number): void {

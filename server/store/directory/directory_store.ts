@@ -345,7 +345,7 @@ export class DirectoryStore extends LockTable implements Store {
     }
     done({ client, graceMs: terms.graceMs, sinceWallMs: sinceMs, lost });
     // After the answer, which says that they wait.
-    this.refuseCircles(session, now);
+    this.checkWaits(session, now);
     for (const name of waited) this.retry(name, now);
     return true;
   }

@@ -1940,10 +1940,14 @@ export class EtcdStore implements Store {
 
   /** Sets when a wait in the cluster is overdue: its daemon withdraws it before that, if it can. */
   #expectEnd(known: Waiter): void {
+    const leftMs = this.#waitLeftMs(known);
+    if (leftMs !== Infinity) this.#setDue(known, this.#now + leftMs + ANSWER_MS);
+  }
+
+  #waitLeftMs(known: Waiter): number {
     const text = this.#mirror.waitOf(known)?.value;
     const value = known instanceof Conversion ? parseConversion(text) : parseRequest(text);
-    if (value?.waitMs === undefined) return;
-    this.#setDue(known, this.#now + Math.max(0, value.waitMs - this.#ageMs(value, known)) + ANSWER_MS);
+    return value?.waitMs === undefined ? Infinity : Math.max(0, value.waitMs - this.#ageMs(value, known));
   }
 
   /** Deletes a wait whose daemon should have done so, since it blocks others; again until it is gone. */
@@ -2105,9 +2109,7 @@ export class EtcdStore implements Store {
           ? undefined
           : this.#mirror.promotionOf(waiter, known);
         // Its client may have been told that its time is over, while its daemon cannot reach etcd.
-        if (!promotion || this.#ageMs(promotion.value, waiter) >= (promotion.value.waitMs ?? Infinity)) {
-          continue;
-        }
+        if (!promotion || this.#waitLeftMs(waiter) === 0) continue;
         operations += promotion.names.length + promotion.value.names.length + 1;
         if (operations > PROMOTION_OPERATIONS_MAX) return [...found.values()];
         found.set(waiter, promotion);

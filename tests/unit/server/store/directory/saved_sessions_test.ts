@@ -1463,6 +1463,28 @@ for (const setMs of [-900, 900]) {
   });
 }
 
+onEach("[P-27] waits whose time ran out while no daemon ran get nothing", (saves) => {
+  using bench = new StoreBench();
+  const one = bench.daemon(saves);
+  one.grant(1, "EX", GRACED);
+  const terms = { session: "waits", graceMs: GRACE_MS };
+  for (const request of [1, 2]) one.wait(request, "EX", { ...terms, waitMs: 300 });
+  one.wait(3, "EX", terms);
+  bench.pass(100);
+  one.kill();
+  bench.pass(300);
+  const other = bench.daemon(saves);
+  ok(other.adopt("g"));
+  other.release(1, "g");
+  ok(other.adopt("waits"));
+  bench.pass(100);
+  const answers = [1, 2, 3].map((request) => other.answer(request, "waits"));
+  deepEqual(
+    answers.map((answer) => answer?.type === "refused" ? answer.code : answer?.type),
+    ["TIMEOUT", "TIMEOUT", "granted"],
+  );
+});
+
 onEach("[P-52] a holder is warned when a third of the life is left, also after a restart", (saves) => {
   using bench = new StoreBench();
   const one = bench.daemon(saves);

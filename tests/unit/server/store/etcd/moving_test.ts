@@ -173,6 +173,18 @@ Deno.test("[I-15] EtcdStore: a conversion that is over blocks nobody for long wh
   deepEqual(said(stage), ["granted c1"]);
 });
 
+Deno.test("[P-38] EtcdStore: a release does not carry out a conversion that is over when no daemon has its session", async () => {
+  await using stage = new FakeEtcdStage();
+  const [one] = openAtFirst(stage);
+  await playOnStores(stage, "b 1 PR -> +b1\na 1 PR -> +a1\na conv 1 EX as 7 wait 1000 ->\nc 1 PR ->");
+  one.leaveSession("a" as SessionId);
+  await stage.at(1_000);
+  await playOnStores(stage, "b off 1 -> =b1");
+  await stage.at(6_000);
+  await breathe();
+  deepEqual(said(stage), ["granted c1"]);
+});
+
 Deno.test("[I-15] EtcdStore grants a session what became free, also when it tried so for the session before that left and came back", async () => {
   await using stage = new FakeEtcdStage();
   const [one] = stage.stores;
