@@ -97,8 +97,10 @@ export class Answers {
   /**
    * Refuses a request that is blocked by others, in this table or outside of it, or whose claim does not
    * answer.
+   *
+   * @param mayBeFree Whether all that blocked it may be gone, as after a time in which it had no daemon.
    */
-  blocked(waiter: Waiter, code: "BUSY" | "TIMEOUT"): void {
+  blocked(waiter: Waiter, code: "BUSY" | "TIMEOUT", { mayBeFree = false } = {}): void {
     const blockedBy: Party[] = [];
     const named = new Set<LockRequest>();
     let isHeld = false;
@@ -128,8 +130,11 @@ export class Answers {
       blockedBy.unshift(...distinct(conflicting.length + blockedBy.length > 0 ? conflicting : sharing));
       blockedBy.splice(BLOCKED_BY_MAX);
     }
-    const undecided = waiter.state === "admitting" && blockedBy.length === 0;
-    const fault = undecided ? "the store has not decided yet" : describeBlockers(blockedBy, session);
+    let fault = describeBlockers(blockedBy, session);
+    if (blockedBy.length === 0) {
+      if (waiter.state === "admitting") fault = "the store has not decided yet";
+      else if (mayBeFree) fault = "it was not granted in time";
+    }
     const message = `${whatCannot(waiter)}: ${fault}`;
     const blockedAt = [...new Set(names.map(withoutSlot))];
     this.#emit({ type: "refused", session, request: waiter.id, code, message, blockedBy, blockedAt });

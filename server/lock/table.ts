@@ -254,7 +254,7 @@ export class LockTable {
   protected checkWaits({ requests }: SessionLocks, now: number): void {
     for (const request of requests.values()) {
       if (request.state !== "waiting") continue;
-      if (request.dueMs <= now) this.#timeOut(request);
+      if (request.dueMs <= now) this.#timeOut(request, { mayBeFree: true });
       else this.#unchecked.add(request);
     }
     this.#checkMore(now);
@@ -805,8 +805,8 @@ export class LockTable {
     }
   }
 
-  #timeOut(request: LockRequest): void {
-    this.#answers.blocked(request, request.wanted.waitMs === 0 ? "BUSY" : "TIMEOUT");
+  #timeOut(request: LockRequest, how?: { mayBeFree: boolean }): void {
+    this.#answers.blocked(request, request.wanted.waitMs === 0 ? "BUSY" : "TIMEOUT", how);
     this.#answers.gaveUp(request);
     this.#end(request, "died");
   }

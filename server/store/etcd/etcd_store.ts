@@ -663,7 +663,7 @@ export class EtcdStore implements Store {
         return new Place(newcomer, resource, modeAt(wanted, name));
       });
     }
-    this.#answers.blocked(waiter, code);
+    this.#answers.blocked(waiter, code, { mayBeFree: code === "TIMEOUT" });
     return this.#said as Refused;
   }
 
@@ -1150,7 +1150,7 @@ export class EtcdStore implements Store {
       const refusal = this.#said as Refused;
       if (refusal.blockedBy?.length) return refusal;
     }
-    const message = `Cannot convert ${lock.place.name} to ${mode}: others are in the way`;
+    const message = `Cannot convert ${lock.place.name} to ${mode}: others were in the way`;
     return refused({ session: lock.session.id, request }, code, message);
   }
 

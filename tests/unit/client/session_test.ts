@@ -1106,7 +1106,7 @@ Deno.test("[I-4] what is aborted while it waits its turn to be repeated is not s
   const rejected = Promise.all(waits.map((wait) => rejects(wait, { message: "enough" })));
   await settle();
   equal(await showRead(opened.network.server), 0);
-  opened.network.server.cut();
+  await opened.clock.advance(5_000);
   await rejected;
 });
 

@@ -1483,6 +1483,8 @@ onEach("[P-27] waits whose time ran out while no daemon ran get nothing", (saves
     answers.map((answer) => answer?.type === "refused" ? answer.code : answer?.type),
     ["TIMEOUT", "TIMEOUT", "granted"],
   );
+  const [first] = answers;
+  equal(first?.type === "refused" && first.message, "Cannot lock x in EX: it was not granted in time");
 });
 
 onEach("[P-52] a holder is warned when a third of the life is left, also after a restart", (saves) => {
