@@ -20,7 +20,11 @@ export function startThread(program: string | URL | undefined): Thread {
     post: (order) => worker.postMessage(order),
     listen: (onMessage: (report: Report) => void) => void worker.on("message", onMessage),
     fail(onError) {
-      worker.on("error", onError);
+      worker.on("error", (error) => {
+        // Each runtime has its own words for that.
+        const isMissing = program === undefined && /find module|module ?not ?found/i.test(String(error));
+        onError(isMissing ? notFound(error) : error);
+      });
       // Some ends cause no error event. Without this the client would wait for ever.
       worker.on("exit", (code) => onError(new Error(`the worker ended with code ${code}`)));
     },
@@ -38,10 +42,13 @@ function startOwn(): Worker {
     // Node's own words name the permission that is missing.
     if (Object(cause).code === "ERR_ACCESS_DENIED") throw cause;
     // A bundle that is not a module does not know its own address.
-    throw new TypeError("Cannot find the program of the worker: say in the option worker where it is", {
-      cause,
-    });
+    throw notFound(cause);
   }
+}
+
+function notFound(cause: unknown): TypeError {
+  const message = "Cannot find the program of the worker: say in the option worker where it is";
+  return new TypeError(message, { cause });
 }
 
 /** Node takes strings as paths, also those that begin with `file:`. */

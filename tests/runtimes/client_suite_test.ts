@@ -100,6 +100,18 @@ Deno.test({
   },
 });
 
+Deno.test("a program that was shipped without the renewal worker is told what to do", async () => {
+  const { path } = project!;
+  await runProgram("cp", ["-rL", "node_modules/@distrilock/client", "shipped"], { cwd: path });
+  await Deno.remove(`${path}/shipped/worker/distrilock_worker.js`);
+  const text = `const shipped = await import("./shipped/mod.js");
+    await shipped.connect("distrilock://127.0.0.1:9", { liveness: "process" })
+      .catch(({ message }) => console.log(message));`;
+  for (const run of onEveryRuntime("shipped", text)) {
+    match(await run(), /say in the option worker where it is/);
+  }
+});
+
 /** Writes a program that imports `connect`, and returns a function for each runtime that runs it. */
 function onEveryRuntime(name: string, text: string, env: Record<string, string> = {}) {
   const cwd = project!.path;
