@@ -78,6 +78,8 @@ export class TextConversation implements Conversation, SessionListener {
   readonly #held = new Map<string, Held>();
   /** Waiting names, with the ids of their acquires. */
   readonly #waits = new Map<string, number>();
+  /** Names with an unanswered TRY or IS, and its id. */
+  readonly #undecided = new Map<string, number>();
   /** Unanswered ON and TRY of held names, by these: if the lock has just ended, they acquire it anew. */
   readonly #retaken = new Map<string, { readonly request: number; readonly command: TextCommand }>();
   /** Set while a command waits for the answer to another one for its lock: no further one is read. */
@@ -158,6 +160,7 @@ export class TextConversation implements Conversation, SessionListener {
     const line = asked && lineFor(effect, asked);
     if (!asked || line === undefined || !("request" in effect)) return;
     const { request } = effect;
+    if (this.#undecided.get(asked.lock) === request) this.#undecided.delete(asked.lock);
     const isRetaken = this.#retaken.get(asked.lock)?.request === request;
     const isAnew = isRetaken && effect.type === "refused" && effect.code === "NOT_HELD";
     if (!isAnew) {
@@ -203,8 +206,11 @@ export class TextConversation implements Conversation, SessionListener {
   #carryOut(session: Session, command: TextCommand): void {
     const { verb, nonce, lock, fence } = command;
     const held = this.#held.get(lock);
-    const retaken = this.#retaken.get(lock);
-    if (retaken) return this.#waitBehind(retaken.request, command);
+    const request = this.#retaken.get(lock)?.request ?? this.#undecided.get(lock);
+    if (request !== undefined) {
+      this.#behind = { ...Promise.withResolvers<void>(), request, command };
+      return;
+    }
     switch (verb) {
       case "AUTH":
         return this.#authenticate(command);
@@ -253,11 +259,7 @@ export class TextConversation implements Conversation, SessionListener {
 
   #acquire(session: Session, command: TextCommand): void {
     const { verb, nonce, lock, timeoutMs: ttl } = command;
-    const request = this.#waits.get(lock);
-    if (request !== undefined && this.#asked.get(request)?.verb === "TRY") {
-      return this.#waitBehind(request, command);
-    }
-    if (request !== undefined) {
+    if (this.#waits.has(lock)) {
       const message = `Cannot wait for ${lock}: the connection does so already`;
       return this.#wire.send(
         verb === "TRY" ? `NO ${nonce}` : errorLine(nonce, { code: "DEADLOCK", message }),
@@ -267,10 +269,6 @@ export class TextConversation implements Conversation, SessionListener {
     this.#waits.set(lock, id);
     const wait = verb === "TRY" ? 0 : undefined;
     session.do({ id, op: "acquire", names: [lock], mode: "EX", wait, ttl, owner: OWNER });
-  }
-
-  #waitBehind(request: number, command: TextCommand): void {
-    this.#behind = { ...Promise.withResolvers<void>(), request, command };
   }
 
   #renew(session: Session, command: TextCommand, { lock, fence }: Held): void {
@@ -308,6 +306,7 @@ export class TextConversation implements Conversation, SessionListener {
   /** Assigns an id to a command, and registers it for the effect that answers it. */
   #ask({ verb, nonce, lock }: TextCommand, fence: number = UNKNOWN_FENCE): number {
     this.#asked.set(++this.#lastId, { verb, nonce, lock, fence });
+    if (verb === "TRY" || verb === "IS") this.#undecided.set(lock, this.#lastId);
     return this.#lastId;
   }
 

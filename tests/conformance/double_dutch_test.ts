@@ -137,6 +137,8 @@ testDutch("[D-9] what a page of another site makes a browser ask takes no lock",
 testDutch("[D-1] no error of the old form could be taken for a key", async (peer) => {
   const asked = [
     ["GET /getLock", 404],
+    ["GET //getLock/n/60", 404],
+    ["GET /locks/getLock/n/60", 404],
     ["GET /getLock//60", 404],
     ["GET /getLock/a/b/60", 404],
     ["GET /releaseLock/a", 404],

@@ -28,6 +28,20 @@ Deno.test("[T-11] IS tells the fence of a lock that another daemon of the direct
 });
 
 for (const store of ["a directory", "etcd"]) {
+  Deno.test(`[T-2] no command overtakes a TRY or an IS of its lock (${store})`, async () => {
+    using directory = temporaryDirectory();
+    await using daemon = await (store === "etcd" ? startOnEtcd({}) : startDaemon(directory.path));
+    using peer = new LinePeer(await Deno.connect({ port: daemon.tcpPort }));
+    const commands = ["IS a 1", "TRY a 60000 2", "IS a 3", "OFF a 4", "TRY b 60000 5", "OFF b 6"];
+    await peer.say(peer.encode(commands.join("\n")), "whole");
+    const answers = [];
+    for (const _ of commands) {
+      const [word, nonce] = (await peer.hear())!.split(" ");
+      answers[Number(nonce) - 1] = word;
+    }
+    deepEqual(answers, ["NO", "GIVE", "LOCK", "NO", "GIVE", "NO"]);
+  });
+
   Deno.test(`[T-8] [T-15] an ON or TRY right behind a TRY of its lock is no second wait (${store})`, async () => {
     using directory = temporaryDirectory();
     await using daemon = await (store === "etcd" ? startOnEtcd({}) : startDaemon(directory.path));
