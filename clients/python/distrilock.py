@@ -517,7 +517,8 @@ class Lock:
     def convert(self, mode: str, wait: Optional[float] = None) -> None:
         """
         Changes the mode without letting the lock go. When it fails, the old mode is held as before. Only when
-        nothing was heard of the server may the change still come: `mode` and `token` follow it.
+        nothing was heard of the server may the change still come: `mode` and `token` follow it. So after a
+        conversion to a weaker mode, count on that one only.
         """
 
         def done(answer: Message, _sent: float) -> None:

@@ -53,6 +53,8 @@ import {
 import type { Resource } from "./resource.ts";
 import { blockersAt, blockersOf, type Cycle, type CycleStep, SEARCHED_MAX, waitsOf } from "./wait_graph.ts";
 
+const NOT_IN_TIME = "it was not granted in time";
+
 /** Emits the effects and events for the locks and waits of one store. */
 export class Answers {
   readonly #emit: EffectSink;
@@ -111,7 +113,6 @@ export class Answers {
       if (blockedBy.push(partyOf(blocker, this.#epochMs())) === BLOCKED_BY_MAX) break;
     }
     const session = requestOf(waiter).session.id;
-    const names = placesOf(waiter).map(({ resource }) => resource.name);
     if (!isHeld && !this.#world.available) {
       const message = `${whatCannot(waiter)}: the store does not answer`;
       return this.refused(session, waiter.id, { code: "STORE_UNAVAILABLE", message });
@@ -133,8 +134,22 @@ export class Answers {
     let fault = describeBlockers(blockedBy, session);
     if (blockedBy.length === 0) {
       if (waiter.state === "admitting") fault = "the store has not decided yet";
-      else if (mayBeFree) fault = "it was not granted in time";
+      else if (mayBeFree) fault = NOT_IN_TIME;
     }
+    this.#notGranted(waiter, { code, fault, blockedBy });
+  }
+
+  /** Refuses a wait whose time ran out while it had no daemon. Who was in its way then is not known. */
+  overdue(request: LockRequest): void {
+    this.#notGranted(request, { code: "TIMEOUT", fault: NOT_IN_TIME, blockedBy: [] });
+  }
+
+  #notGranted(
+    waiter: Waiter,
+    { code, fault, blockedBy }: { code: "BUSY" | "TIMEOUT"; fault: string; blockedBy: Party[] },
+  ): void {
+    const session = requestOf(waiter).session.id;
+    const names = placesOf(waiter).map(({ resource }) => resource.name);
     const message = `${whatCannot(waiter)}: ${fault}`;
     const blockedAt = [...new Set(names.map(withoutSlot))];
     this.#emit({ type: "refused", session, request: waiter.id, code, message, blockedBy, blockedAt });

@@ -254,8 +254,12 @@ export class LockTable {
   protected checkWaits({ requests }: SessionLocks, now: number): void {
     for (const request of requests.values()) {
       if (request.state !== "waiting") continue;
-      if (request.dueMs <= now) this.#timeOut(request, { mayBeFree: true });
-      else this.#unchecked.add(request);
+      if (request.dueMs > now) this.#unchecked.add(request);
+      else {
+        this.#answers.overdue(request);
+        this.#answers.gaveUp(request);
+        this.#end(request, "died");
+      }
     }
     this.#checkMore(now);
   }
@@ -800,15 +804,11 @@ export class LockTable {
       this.#resettle(due.resource, now);
     } else if (due.state === "held") this.#expireLock(due, now);
     else {
-      this.#timeOut(due);
+      this.#answers.blocked(due, due.wanted.waitMs === 0 ? "BUSY" : "TIMEOUT");
+      this.#answers.gaveUp(due);
+      this.#end(due, "died");
       for (const { resource } of due.places) this.#resettle(resource, now);
     }
-  }
-
-  #timeOut(request: LockRequest, how?: { mayBeFree: boolean }): void {
-    this.#answers.blocked(request, request.wanted.waitMs === 0 ? "BUSY" : "TIMEOUT", how);
-    this.#answers.gaveUp(request);
-    this.#end(request, "died");
   }
 
   #expireLock(request: LockRequest, now: number): void {

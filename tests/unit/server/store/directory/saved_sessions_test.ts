@@ -1487,6 +1487,32 @@ onEach("[P-27] waits whose time ran out while no daemon ran get nothing", (saves
   equal(first?.type === "refused" && first.message, "Cannot lock x in EX: it was not granted in time");
 });
 
+Deno.test("[I-6] a resume reads no file for each wait whose time ran out", () => {
+  const [few, many] = [2, 50].map((count) => {
+    using bench = new StoreBench();
+    const one = bench.daemon({ saves: true });
+    one.grant(1, "EX", GRACED);
+    for (let request = 1; request <= count; request++) {
+      one.wait(request, "EX", { session: "waits", graceMs: GRACE_MS, waitMs: 300 });
+    }
+    one.kill();
+    bench.pass(400);
+    let reads = 0;
+    const wrap = (calls: FileCalls): FileCalls => ({
+      ...forwarded(calls),
+      read(...what) {
+        reads++;
+        return calls.read(...what);
+      },
+    });
+    const other = bench.daemon({ saves: true, wrap });
+    ok(other.adopt("waits"));
+    equal(other.answer(count, "waits")?.type, "refused");
+    return reads;
+  });
+  equal(many, few);
+});
+
 onEach("[P-52] a holder is warned when a third of the life is left, also after a restart", (saves) => {
   using bench = new StoreBench();
   const one = bench.daemon(saves);
