@@ -227,8 +227,13 @@ export interface PageGuardOptions {
   readonly admitsStrangers: () => boolean;
 }
 
-/** Headers that pages of other origins may read, besides the standard ones. */
-const CORS_HEADERS = { "access-control-expose-headers": "location, retry-after, allow", "vary": "Origin" };
+/** Headers of every answer to a page of another origin. */
+const CORS_HEADERS = {
+  "access-control-expose-headers": "location, retry-after, allow",
+  "vary": "Origin",
+  // Chromium repeats a request that gets 408 on a connection that was used before: a wait would begin anew.
+  "connection": "close",
+};
 
 /** Tells a browser which requests pages of allowed origins may send. */
 export const PREFLIGHT_ANSWER: Answer = {

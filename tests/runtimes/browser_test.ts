@@ -106,6 +106,32 @@ Deno.test({
 });
 
 Deno.test({
+  name: "[H-4] a page's wait over HTTP is not begun anew by the browser when its time is over",
+  ignore,
+  async fn() {
+    await using host = await openHost(scripts);
+    await using browser = await openBrowser(chromium!);
+    const page = await browser.newPage();
+    await page.goto(host.pageUrl);
+    await using holder = await connect(host.setting("tcp").url);
+    const lock = await holder.acquire("tab");
+    const watch = await holder.watch("tab");
+    const base = `http://${new URL(host.setting("websocket").url).host}`;
+    await page.evaluate(`Promise.all([1, 2, 3].map(() => fetch("${base}/healthz").then((it) => it.text())))`);
+    const body = JSON.stringify({ name: "tab", wait: 50 });
+    const post = JSON.stringify({ method: "POST", headers: { "content-type": "application/json" }, body });
+    equal(await page.evaluate(`fetch("${base}/v1/locks", ${post}).then(({ status }) => status)`), 408);
+    await lock.release();
+    const events = [];
+    for await (const { event } of watch) {
+      if (event === "released") break;
+      events.push(event);
+    }
+    equal(events.join(), "waiting,gave-up");
+  },
+});
+
+Deno.test({
   name: "a handshake that is never answered keeps a page neither from its daemon nor from its lock",
   ignore,
   async fn() {
