@@ -222,7 +222,7 @@ export class NativeConversation implements Conversation, SessionListener {
     const { isLeaving } = this.#options.sessions;
     const [code, fault] = isLeaving ? ["DRAINING", "the daemon leaves service"] as const : [
       "SESSION_GONE",
-      "this daemon does not know it (is it over, or in another directory or cluster?)",
+      "this daemon does not know it (is it over, still at another daemon, or in another store?)",
     ] as const;
     this.#refuse(id, code, `Cannot resume the session: ${fault}`);
     if (isLeaving) this.#wire.close(CLOSE.goingAway);

@@ -36,7 +36,6 @@ import type {
   LockCommand,
   Renewed,
   SessionId,
-  SetValue,
 } from "./commands.ts";
 import { compatible, CONFLICTS, MODE_BIT } from "./mode.ts";
 import { isBelow, isRelated, meetingPoints, modeAt, pathAt } from "./paths.ts";
@@ -516,10 +515,10 @@ export function refuseRepeat(
 /** Returns a refusal if a held lock may not be converted. `isUsed`: the session has used the id before. */
 export function refuseConversion(
   held: Several & { readonly conversion: { readonly mode: Mode } | undefined },
-  { request, lock, mode }: Convert,
+  { request, mode }: Convert,
   { isUsed }: { readonly isUsed: boolean },
 ): Fault | undefined {
-  const subject = `Cannot convert ${lock} to ${mode}`;
+  const subject = `Cannot convert ${nameOf(held)} to ${mode}`;
   if (!held.conversion && isUsed) {
     return { code: "BAD_REQUEST", message: `${subject} as request ${request}: that id is in use` };
   }
@@ -531,8 +530,8 @@ export function refuseConversion(
 }
 
 /** Returns a refusal if the holder of a lock in `mode` may not set a value. */
-export function refuseValue(held: Several, { lock }: SetValue, mode: Mode): Fault | undefined {
-  const subject = `Cannot set a value with ${lock}`;
+export function refuseValue(held: Several, mode: Mode): Fault | undefined {
+  const subject = `Cannot set the value of ${nameOf(held)}`;
   if (held.places.length > 1) {
     return { code: "BAD_REQUEST", message: `${subject}: ${whatHasSeveral(held)}` };
   }
@@ -543,7 +542,12 @@ export function refuseValue(held: Several, { lock }: SetValue, mode: Mode): Faul
 /** A lock that may have several names. */
 interface Several {
   readonly places: { readonly length: number };
-  readonly wanted: Pick<Acquire, "paths" | "slots">;
+  readonly wanted: Pick<Acquire, "names" | "paths" | "slots">;
+}
+
+/** Names a lock for a sentence, as it was asked for. */
+function nameOf({ wanted: { names, paths = names, slots } }: Several): string {
+  return paths.length > 1 && slots === undefined ? `the lock for ${paths[0]} and others` : paths[0]!;
 }
 
 /** Why a lock of several names, or of a slot, cannot do what others can, as the second half of a sentence. */

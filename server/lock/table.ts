@@ -394,7 +394,7 @@ export class LockTable {
   setValue(command: SetValue): void {
     const held = this.#held(command, "set a value with");
     if (!held) return;
-    const refusal = refuseValue(held, command, held.place.mode) ??
+    const refusal = refuseValue(held, held.place.mode) ??
       this.#claims.setValue(command, held.place.resource.name);
     if (typeof refusal === "object") {
       return this.#answers.refused(command.session, command.request, refusal);

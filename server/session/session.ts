@@ -162,12 +162,12 @@ export class Session implements Timed {
       return { code: "NOT_HELD", message: `Cannot go on with ${lock}: the session holds no such lock` };
     }
     if (op === "set" && command.value !== undefined && this.terms.get(command.lock)?.asked !== undefined) {
-      const message = `Cannot set a value with ${lock}: it is where the work of the lock is recorded`;
+      const message = "Cannot set the value of the lock: it is where its work is recorded";
       return { code: "BAD_REQUEST", message };
     }
     if (op === "convert" && command.mode === "NL") {
       const restMs = Math.ceil((this.terms.get(command.lock)?.keptUntilMs ?? 0) - this.#sessions.clock.now());
-      const message = `Cannot convert ${command.lock} to NL: its name stays taken for another ${restMs} ms`;
+      const message = `Cannot convert the lock to NL: its name stays taken for another ${restMs} ms`;
       return restMs > 0 ? { code: "BAD_REQUEST", message } : undefined;
     }
     if (op !== "acquire") return undefined;

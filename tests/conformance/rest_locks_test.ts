@@ -117,6 +117,12 @@ testRest("[H-7] without wait it is tried once; with it, a time-out says who is i
   equal(late.body.blockedBy[0].reason, "first");
 });
 
+testRest("a conversion that cannot be is refused with the name of the lock", async (peer) => {
+  const { lock, key } = await peer.acquire({ name: "pool", slots: 3, take: 2 });
+  const { body } = await peer.ask(`POST /v1/locks/${lock}/convert`, { key, body: { mode: "PR" } });
+  equal(body.detail, "Cannot convert pool to PR: it is a slot");
+});
+
 testRest("[H-7] a wait is not longer than httpWaitMsMax", async (peer) => {
   const grant = await peer.acquire({ name: "a", wait: 50 });
   for (

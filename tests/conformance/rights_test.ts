@@ -194,7 +194,7 @@ guarded(
       deepEqual(refused.error, {
         code: "SESSION_GONE",
         message:
-          "Cannot resume the session: this daemon does not know it (is it over, or in another directory or cluster?)",
+          "Cannot resume the session: this daemon does not know it (is it over, still at another daemon, or in another store?)",
       });
     }
     equal((await greet(undefined, { resume })).hello.error.code, "UNAUTHENTICATED");

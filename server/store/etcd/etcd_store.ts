@@ -1182,7 +1182,7 @@ export class EtcdStore implements Store {
   setValue(command: SetValue): void {
     const { session, request, lock: id, value: text } = command;
     this.#withLock(command, "set a value with", async (lock, reply) => {
-      const refusal = refuseValue(lock, command, lock.mode);
+      const refusal = refuseValue(lock, lock.mode);
       if (refusal) return this.#give(reply, refused(command, refusal.code, refusal.message));
       const isSet = await this.#rewrite(lock, () => ({ block: { text, valid: true, open: lock.key } }));
       if (!isSet) return this.#give(reply, notHeld(command, reply.what));

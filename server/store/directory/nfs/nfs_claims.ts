@@ -511,7 +511,7 @@ export class NfsClaims implements Arbiter {
     const isWanted = () =>
       claim.lastSet === command || (!this.#isClosing && this.#host.askerOf(command.session) !== undefined);
     this.#send(claim, { op: "value", name, text: command.value }, (answer) => {
-      const message = `Cannot set a value with ${command.lock}: it is lost`;
+      const message = "Cannot set the value of the lock: it is lost";
       const refusal = answer.type === "refused" ? answer.refusal : undefined;
       this.#host.valueSet(command, answer.type === "lost" ? { code: "NOT_HELD", message } : refusal);
     }, { id, account, isWanted });
