@@ -24,7 +24,7 @@ import { lockNameFault, lockNameOf } from "../../client/protocol/names.ts";
 import { shown } from "../../client/protocol/codec.ts";
 import { isAccessKeyText } from "../../client/protocol/text.ts";
 import { SOFTWARE_VERSION } from "../../client/protocol/version.ts";
-import { type Access, isAccess, type Unauthenticated, WHOLE_DAEMON } from "../session/access.ts";
+import { isAccess, type Unauthenticated, WHOLE_DAEMON } from "../session/access.ts";
 import type { Session, SessionListener } from "../session/session.ts";
 import type { Sessions } from "../session/sessions.ts";
 import type { Effect } from "../store/store.ts";
@@ -86,8 +86,8 @@ export class TextConversation implements Conversation, SessionListener {
   #behind:
     | (PromiseWithResolvers<void> & { readonly request: number; readonly command: TextCommand })
     | undefined;
-  /** The access from an AUTH. */
-  #access: Access | undefined;
+  /** From an AUTH. It is checked again when the session is opened: it may have ended by then. */
+  #accessKey: string | undefined;
   #session: Session | undefined;
   #lastId = 0;
   /** Whether a lock has ended without a message since the last time limit. */
@@ -118,7 +118,7 @@ export class TextConversation implements Conversation, SessionListener {
     }
     if (this.#session) return this.#carryOut(this.#session, command);
     if (command.verb === "AUTH") return this.#authenticate(command);
-    const access = this.#access ?? this.#sessions.gate.identify(undefined, this.#wire.peer);
+    const access = this.#sessions.gate.identify(this.#accessKey, this.#wire.peer);
     if (!isAccess(access)) return this.#turnAway(command.nonce, access);
     const excess = this.#wire.countFor?.(access.account);
     if (excess) return this.#endWith(command.nonce, excess, CLOSE.policy);
@@ -199,7 +199,7 @@ export class TextConversation implements Conversation, SessionListener {
     }
     const access = this.#sessions.gate.identify(accessKey, this.#wire.peer);
     if (!isAccess(access)) return this.#turnAway(nonce, access);
-    this.#access = access;
+    this.#accessKey = accessKey;
     this.#wire.send(`OK ${nonce} ${access.subject}`);
   }
 

@@ -37,6 +37,8 @@ export class AccessKeyGate implements Gate {
    */
   readonly #blindingKey = randomBytes(BLINDING_KEY_BYTES);
   #entries: ReadonlyMap<string, AccessKeyEntry> = new Map();
+  /** By subject: when the last of its access keys expires. */
+  readonly #lastWallMs = new Map<string, number>();
   #refusedCount = 0;
   #complainedMs = -Infinity;
 
@@ -51,6 +53,10 @@ export class AccessKeyGate implements Gate {
     this.#entries = new Map(
       entries.map((entry) => [entry.digest ? this.#blind(entry.digest) : STRANGER, entry]),
     );
+    this.#lastWallMs.clear();
+    for (const { subject, expiresWallMs } of this.#entries.values()) {
+      this.#lastWallMs.set(subject, Math.max(this.#lastWallMs.get(subject) ?? 0, expiresWallMs));
+    }
   }
 
   get admitsStrangers(): boolean {
@@ -90,8 +96,7 @@ export class AccessKeyGate implements Gate {
       const entry = this.#find(key);
       return entry?.subject === owner.subject ? entry.rules : undefined;
     };
-    const isValid = (subject: string) =>
-      [...this.#entries.keys()].some((key) => this.#find(key)?.subject === subject);
+    const isValid = (subject: string) => (this.#lastWallMs.get(subject) ?? 0) > this.#clock.wallMs();
     return {
       ...owner,
       keyId: `${owner.subject} ${key}`,

@@ -1,5 +1,6 @@
 // The rules of docs/dialects.md section 1, over real sockets against a real daemon.
 import { deepEqual, match } from "node:assert/strict";
+import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
 import { connect } from "../../client/mod.ts";
 import { startDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
@@ -25,6 +26,21 @@ Deno.test("[T-11] IS tells the fence of a lock that another daemon of the direct
     match(line, /^LOCK n \d+$/);
     return line === `LOCK n ${fence}`;
   });
+});
+
+Deno.test("[T-17] an access key that is taken out after its AUTH opens no session", async () => {
+  using directory = temporaryDirectory();
+  using files = temporaryDirectory();
+  const path = `${files.path}/access-keys`;
+  writeAccessKeys(path, { alice: "read:*" });
+  await using daemon = await startDaemon(directory.path, ["--access-keys", path, "--refusal-pause", "5ms"]);
+  using peer = new LinePeer(await Deno.connect({ port: daemon.tcpPort }));
+  await peer.say(peer.encode(`AUTH ${testAccessKey("alice")} 1`), "whole");
+  deepEqual(await peer.hear(), "OK 1 alice");
+  writeAccessKeys(path, { bob: "read:*" });
+  await daemon.daemon.reloads.get("access-keys")?.();
+  await peer.say(peer.encode("HELLO 1 2"), "whole");
+  deepEqual((await peer.hear())?.split(" ", 3), ["ERR", "2", "UNAUTHENTICATED"]);
 });
 
 for (const store of ["a directory", "etcd"]) {

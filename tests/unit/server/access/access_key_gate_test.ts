@@ -90,6 +90,19 @@ Deno.test("[P-84] AccessKeyGate tells whether the subject of an access key that 
   equal(alice.isReplaced, false);
 });
 
+Deno.test("[I-6] AccessKeyGate does not try every access key to tell that one was replaced", () => {
+  const { gate, access, clock } = setUp(line("alice", ALICE, "read:*"));
+  const alice = access(ALICE);
+  const expired = Array.from(
+    { length: 100 },
+    (_, n) => line("alice", BOB + n, "read:*", "expires:2020-01-01"),
+  );
+  gate.load(parseAccessKeys(expired.toSpliced(50, 0, line("alice", BOB, "read:*")).join("\n")));
+  let looks = 0;
+  clock.wallMs = () => Date.UTC(2027, 0, 1) + looks++;
+  deepEqual([alice.isReplaced, looks], [true, 1]);
+});
+
 Deno.test("[P-84] AccessKeyGate says when the next access key ends, and ends it then", () => {
   const { gate, clock, access } = setUp(
     line("alice", ALICE, "read:*", "expires:2027-01-03"),
