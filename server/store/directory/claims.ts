@@ -362,6 +362,7 @@ export class LocalClaims implements Claims {
       file.move("NL");
     } else if (this.#marks.weaken(file, union)) file.move(union);
     if (union === "NL") file.idleMs = Math.max(file.idleMs, now);
+    else this.#noteHolder(file, now);
     this.#notes.yield(file, union, now);
   }
 

@@ -396,7 +396,7 @@ export class LockFile implements Timed {
   isAwaited = false;
   /** The value block at the last grant. */
   value: ValueBlock | undefined = undefined;
-  /** When a lock was last granted, in monotonic milliseconds, and whether its holder must still be noted. */
+  /** When a lock was last granted or weakened (monotonic ms), and whether its holder must still be noted. */
   grantedMs = 0;
   unnoted = false;
   /** Whether the claim is unused, and still has to be released. */

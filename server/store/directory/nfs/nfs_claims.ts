@@ -126,7 +126,7 @@ export class NfsClaims implements Arbiter {
   /** Claims that wait for locks of others. */
   readonly #retries = new Heap<RemoteClaim>();
   readonly #tasks = new Heap<Task>();
-  /** Claims with a grant since their last holder note. */
+  /** Claims with a grant or a weaker mode since their last holder note. */
   #unnoted: RemoteClaim[] = [];
   #notesDueMs = 0;
   #roundDueMs = 0;
@@ -288,6 +288,10 @@ export class NfsClaims implements Arbiter {
     claim.given = claim.wanted !== "NL";
     claim.value = answer.value;
     claim.outside = NOTHING_OUTSIDE;
+    this.#noteHolder(claim);
+  }
+
+  #noteHolder(claim: RemoteClaim): void {
     if (!claim.unnoted) this.#unnoted.push(claim);
     claim.unnoted = true;
   }
@@ -388,6 +392,7 @@ export class NfsClaims implements Arbiter {
     this.#free(claim, { op: "settle", name, union });
     claim.wanted = union;
     if (union === "NL") claim.given = false;
+    else this.#noteHolder(claim);
   }
 
   /** Checks all claims, if it is time: requests new proofs, and ends claims whose proofs have expired. */
@@ -863,7 +868,7 @@ export class RemoteClaim implements Timed {
   value: ValueBlock | undefined = undefined;
   /** The last known locks of others. */
   outside: Outside = NOTHING_OUTSIDE;
-  /** Whether a lock was granted since the last holder note. */
+  /** Whether a lock was granted or weakened since the last holder note. */
   unnoted = false;
   /** Whether a request waits for a lock of others. */
   awaiting = false;

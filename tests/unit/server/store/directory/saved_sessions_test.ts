@@ -1003,6 +1003,23 @@ for (const how of ["its grace is over before its ttl", "its file is deleted"]) {
   });
 }
 
+onEach("[P-40] other daemons know who holds a lock that was converted downward", (saves) => {
+  using bench = new StoreBench();
+  const [one, other] = [bench.daemon(saves), bench.daemon(saves)];
+  const session = "s" as SessionId;
+  const token = one.grant(1, "EX");
+  bench.pass(1_000);
+  for (const [index, mode] of (["PW", "PR", "CR"] as const).entries()) {
+    one.store.convert({ session, request: 2 + index, lock: 1, mode, waitMs: 0 }, bench.nowMs);
+    bench.pass(1_000);
+    other.store.who(session, 1 + index, "x", bench.nowMs);
+    other.work();
+    const answer = other.effects.at(-1);
+    ok(answer?.type === "described");
+    deepEqual([answer.outsideHolder?.mode, answer.outsideHolder?.token], [mode, token]);
+  }
+});
+
 Deno.test("an older lock in NL does not hide a holder from other daemons, whether its own lives or not", () => {
   for (const isKilled of [false, true]) {
     using bench = new StoreBench();
