@@ -79,6 +79,9 @@ export interface Command {
   readonly request: number;
 }
 
+/** The id of the daemon's own commands to the store, whose answers go to no client. Clients begin at 1. */
+export const OWN_REQUEST = 0;
+
 /** A command about a lock of a session. */
 export interface LockCommand extends Command {
   /** The id of the acquire that was granted. */
@@ -231,6 +234,8 @@ export interface ReleasedAll extends Command {
   readonly type: "released-all";
   /** The number of released locks. */
   readonly locks: number;
+  /** The ids of the locks that this command has ended. The session may hold others. */
+  readonly ended: readonly number[];
 }
 
 /** A cancel succeeded. */

@@ -340,9 +340,10 @@ export class LockTable {
       this.#end(request, "released");
       this.#answers.happened("released", request);
     }
+    const ended = held.map((request) => request.id);
     // Emitted before the session's own waits are granted, so that its client does not count those as
     // released.
-    this.#emit({ type: "released-all", session: id, request: command, locks: held.length + released });
+    this.#emit({ type: "released-all", session: id, request: command, locks: held.length + released, ended });
     const touched = resourcesOfAll(held);
     const areMany = touched.size > MANY_NAMES;
     for (const resource of touched) this.#resettle(resource, now, NOTHING, areMany);

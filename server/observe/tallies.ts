@@ -219,7 +219,7 @@ export class LockTally implements Observer {
         this.losses[effect.reason]++;
         return this.#over(session, effect.lock, now);
       case "released-all":
-        for (const request of [...this.#asks.get(session)?.keys() ?? []]) this.#over(session, request, now);
+        for (const lock of effect.ended) this.#over(session, lock, now);
         return;
       case "broken":
         this.breaks++;

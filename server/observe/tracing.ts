@@ -123,9 +123,7 @@ export class Tracing implements Observer {
       case "lost":
         return this.#over(session, effect.lock, effect.reason);
       case "released-all":
-        for (const request of [...this.#traced.get(session)?.keys() ?? []]) {
-          this.#over(session, request, "released");
-        }
+        for (const lock of effect.ended) this.#over(session, lock, "released");
     }
   }
 

@@ -20,6 +20,7 @@ import { clientText } from "../../client/protocol/text.ts";
 import { assertNever } from "../base/assert.ts";
 import { Deadlines, type Timed, type Timers } from "../base/deadlines.ts";
 import { Shares } from "../base/shares.ts";
+import { OWN_REQUEST } from "../lock/commands.ts";
 import { below, faultOfPaths, namesOfPaths } from "../lock/paths.ts";
 import { slotNames } from "../lock/slots.ts";
 import type { Acquire, Effect, Refused, SessionId, Store } from "../store/store.ts";
@@ -448,9 +449,6 @@ export class Releasing {
     this.#ended.resolve();
   }
 }
-
-/** The id of the daemon's own commands to the store, whose answers go to no client. Clients begin at 1. */
-export const OWN_REQUEST = 0;
 
 interface KeptLock extends Timed {
   readonly session: SessionId;

@@ -39,7 +39,7 @@ import { type Clock, epochMsOf } from "../base/clock.ts";
 import { Deadlines, type Task, type Timers } from "../base/deadlines.ts";
 import type { LogFields } from "../base/log.ts";
 import { Shares } from "../base/shares.ts";
-import type { Granted } from "../lock/commands.ts";
+import { type Granted, OWN_REQUEST } from "../lock/commands.ts";
 import { isBelow } from "../lock/paths.ts";
 import type { ContinuedRequest } from "../lock/request.ts";
 import {
@@ -56,15 +56,7 @@ import {
   type StoreEffect,
 } from "../store/store.ts";
 import { type Access, type Gate, OPEN_ACCESS } from "./access.ts";
-import {
-  isDigestOf,
-  KeptLocks,
-  OWN_REQUEST,
-  refusalOfWork,
-  Secret,
-  Session,
-  type SessionListener,
-} from "./session.ts";
+import { isDigestOf, KeptLocks, refusalOfWork, Secret, Session, type SessionListener } from "./session.ts";
 import { Watches, type WatchesOptions } from "./watches.ts";
 
 /** Longest interval between two checks for expired accesses, in milliseconds. */

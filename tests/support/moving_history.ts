@@ -7,6 +7,7 @@
  * @module
  */
 import type { Mode } from "../../client/protocol/modes.ts";
+import { OWN_REQUEST } from "../../server/lock/commands.ts";
 import type { SessionId, Store, StoreEffect } from "../../server/store/store.ts";
 import { COMPATIBLE_MODES } from "./compatible_modes.ts";
 import type { Fate } from "./fake_etcd.ts";
@@ -230,6 +231,8 @@ function hear(
     player.beliefs.clear();
     return player.open.clear();
   }
+  // The sessions pass these to no client.
+  if ("request" in effect && effect.request === OWN_REQUEST) return;
   if ("request" in effect && !player.open.delete(effect.request) && effect.type !== "granted") {
     wrong.push(`${effect.type} of ${effect.session} ${effect.request} was not asked for`);
   }

@@ -49,20 +49,21 @@ import {
   renewed,
   UntoldHolders,
 } from "../../lock/answers.ts";
-import type {
-  Acquire,
-  Break,
-  Command,
-  Convert,
-  Effect,
-  Happening,
-  LockCommand,
-  Refused,
-  Release,
-  Renew,
-  SessionId,
-  SetValue,
-  Spared,
+import {
+  type Acquire,
+  type Break,
+  type Command,
+  type Convert,
+  type Effect,
+  type Happening,
+  type LockCommand,
+  OWN_REQUEST,
+  type Refused,
+  type Release,
+  type Renew,
+  type SessionId,
+  type SetValue,
+  type Spared,
 } from "../../lock/commands.ts";
 import { covers } from "../../lock/mode.ts";
 import { modeAt } from "../../lock/paths.ts";
@@ -683,7 +684,7 @@ export class EtcdStore implements Store {
           if (!(error instanceof EtcdFault) || error.reason !== "no-space") throw error;
         });
       }
-      this.#give(reply, { type: "released", session, request, lock: id });
+      this.#giveEnd(reply, { type: "released", session, request, lock: id });
     }, { isOrdered: true, isVital: true });
   }
 
@@ -711,7 +712,8 @@ export class EtcdStore implements Store {
       const released = await Promise.all(groups);
       await Promise.all([noted, ...earlier]);
       const count = released.reduce((sum, each) => sum + each, kept);
-      this.#give(reply, { type: "released-all", session, request, locks: count });
+      const ended = held.map(({ id }) => id);
+      this.#giveEnd(reply, { type: "released-all", session, request, locks: count, ended });
     };
     const released = this.#work.run(release());
     this.#countUntil(reply, released);
@@ -830,7 +832,7 @@ export class EtcdStore implements Store {
     const reply = this.#owe({ session, request }, `cancel ${target}`);
     const cancel = async () => {
       const was = await this.#cancel(this.#sessions.all.get(session), target);
-      this.#give(reply, { type: "cancelled", session, request, target, was });
+      this.#giveEnd(reply, { type: "cancelled", session, request, target, was });
     };
     this.#countUntil(reply, this.#work.run(cancel()));
   }
@@ -2420,6 +2422,12 @@ export class EtcdStore implements Store {
     if (reply.isGiven) return;
     this.#close(reply);
     if (!reply.asker?.isSilent) this.#emit(effect);
+  }
+
+  /** Answers a command that has ended locks. If it has timed out before, only metrics and traces are told. */
+  #giveEnd(reply: Reply, effect: Extract<Effect, Command>): void {
+    if (!reply.isGiven) this.#give(reply, effect);
+    else if (!reply.asker?.isSilent) this.#emit({ ...effect, request: OWN_REQUEST });
   }
 
   #close(reply: Reply): void {

@@ -66,6 +66,14 @@ Deno.test("LockTally counts a lock in its mode and class while it is held, and t
   ]);
 });
 
+Deno.test("LockTally counts a lock that a repeated releaseAll leaves", () => {
+  using bench = new SessionBench();
+  const session = bench.open(new Ear());
+  for (const id of [1, 2]) bench.acquire(session, id);
+  for (const id of [3, 3]) session.do({ id, op: "releaseAll" });
+  deepEqual([bench.store.lockCount, held(bench.tally)], [1, 1]);
+});
+
 Deno.test("LockTally counts who waits and for how long, by the class of the name", () => {
   using bench = new SessionBench();
   const session = bench.open(new Ear());

@@ -78,6 +78,15 @@ Deno.test("Tracing gives wait and hold the parent that was active when the reque
   dispose();
 });
 
+Deno.test("Tracing does not end the hold of a lock that a repeated releaseAll leaves", () => {
+  const { notebook, bench, dispose } = play();
+  const session = bench.open(new Ear());
+  for (const id of [1, 2]) bench.acquire(session, id);
+  for (const id of [3, 3]) session.do({ id, op: "releaseAll" });
+  deepEqual(notebook.spans.filter(({ ended }) => !ended).map(({ name }) => name), ["lock.hold"]);
+  dispose();
+});
+
 Deno.test("Tracing ends every span, with what came of it, however waits and holds end", () => {
   const { notebook, bench, dispose } = play();
   const [one, two, admin] = [bench.open(new Ear()), bench.open(new Ear()), bench.open(new Ear())];

@@ -4,12 +4,14 @@
 import type { Fault } from "../../../../client/protocol/codes.ts";
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { inspect } from "node:util";
+import { LockTally } from "../../../../server/observe/tallies.ts";
 import { OPEN_ACCESS, OPEN_GATE } from "../../../../server/session/access.ts";
 import { type Command, HELD_BACK_MAX, type Session } from "../../../../server/session/session.ts";
 import { adoptSession, Sessions } from "../../../../server/session/sessions.ts";
 import { CATCH_UP_INTERVAL_MS } from "../../../../server/session/watches.ts";
 import type { Transaction } from "../../../../server/store/etcd/calls.ts";
 import type { EtcdStore } from "../../../../server/store/etcd/etcd_store.ts";
+import { ANSWER_MS } from "../../../../server/store/etcd/sessions.ts";
 import type { SessionId } from "../../../../server/store/store.ts";
 import { PartialAccess } from "../../../support/partial_access.ts";
 import { Ear, SessionBench } from "../../../support/session_bench.ts";
@@ -873,6 +875,7 @@ const LIMITS = {
  */
 class Bench extends FakeEtcdStage {
   readonly daemons: readonly [Sessions, Sessions];
+  readonly #tally = new LockTally();
   #ids = 0;
   #attempts = 0;
 
@@ -882,6 +885,11 @@ class Bench extends FakeEtcdStage {
       Sessions,
       Sessions,
     ];
+  }
+
+  /** The number of locks by the metrics. */
+  get countedLocks(): number {
+    return this.#tally.cells.reduce((sum, _, cell) => sum + this.#tally.heldIn(cell), 0);
   }
 
   /** Resolves to what comes of asking a daemon for a session; null when it does not look. */
@@ -913,6 +921,7 @@ class Bench extends FakeEtcdStage {
       newSecret: () => `secret-${this.#ids}`,
       limits: LIMITS,
       audit: () => {},
+      observer: this.#tally,
     });
   }
 }
@@ -1169,6 +1178,27 @@ for (const op of ["cancel", "releaseAll"] as const) {
     const held = one.store.holdingsOf(id as SessionId).locks.map(({ lock }) => lock);
     deepEqual([...believed], held);
     deepEqual(held, op === "cancel" ? [4, 6] : [6]);
+    equal(bench.countedLocks, held.length);
+  });
+}
+
+for (const end of [{ op: "release", lock: 1 }, { op: "cancel", request: 1 }, { op: "releaseAll" }] as const) {
+  Deno.test(`on etcd, the metrics count no lock whose ${end.op} succeeded after its time was over`, async () => {
+    await using bench = new Bench();
+    const ear = new Ear();
+    const { id } = await holding(bench, ear);
+    bench.etcd.fate = ({ then }) => then.some((each) => each.do === "delete") ? "request-lost" : "fine";
+    bench.daemons[0].find(id)?.do({ id: 2, ...end });
+    for (let ms = 0; ms <= ANSWER_MS; ms += 250) {
+      bench.nowMs += 250;
+      bench.tick();
+      await breathe();
+    }
+    equal(bench.countedLocks, 1);
+    bench.etcd.fate = () => "fine";
+    await bench.at(bench.nowMs + 2_000);
+    deepEqual(ear.effects.slice(1).map((each) => "code" in each && each.code), ["STORE_UNAVAILABLE"]);
+    deepEqual([bench.daemons[0].store.lockCount, bench.countedLocks], [0, 0]);
   });
 }
 
