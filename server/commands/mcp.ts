@@ -275,6 +275,7 @@ class Claims {
 
   /** Gives everything back. */
   async close(): Promise<void> {
+    this.#held.clear();
     const client = await this.#client;
     await client?.close();
   }
@@ -303,7 +304,7 @@ class Claims {
     for await (const { name } of client.list({ prefix })) {
       if (isOurs(name) && names.add(name).size > LINES_MAX) break;
     }
-    for (const name of locksWithFiles(repository)) names.add(name);
+    for (const name of await locksWithFiles(repository)) names.add(name);
     const found = await Promise.all([...names].filter(isOurs).sort().map((name) => holdersOf(client, name)));
     return found.map(({ report: { outsideHolder, ...state } }) => {
       return outsideHolder ? { ...state, held: [...state.held, outsideHolder] } : state;

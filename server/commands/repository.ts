@@ -21,7 +21,8 @@ import type { NameReport, Party } from "../../client/protocol/messages.ts";
 import { lockNameOf, textOf } from "../../client/protocol/names.ts";
 import { openDirectory } from "../embedded.ts";
 import { isBelow, isRelated } from "../lock/paths.ts";
-import { lockNameOf as lockOfFile } from "../store/directory/lock_files.ts";
+import { HASHED_NAME, lockNameOf as lockOfFile } from "../store/directory/lock_files.ts";
+import { parseHolderNote } from "../store/directory/notes.ts";
 
 /** Options of the commands that work with claims. */
 export const REPOSITORY_OPTIONS: readonly OptionSpec[] = [
@@ -58,7 +59,7 @@ export function findRepository(words: Words): Repository {
 export function repositoriesOf(words: Words, path: string): Repository[] {
   const here = findRepository(words);
   const roots = new Set(rootsAbove(withoutLinks(resolve(path))));
-  if (isInside(here, path)) roots.add(here.root);
+  if (targetIn(here, resolve(path))) roots.add(here.root);
   return [...roots].map((root) => repositoryAt(words, root));
 }
 
@@ -94,9 +95,14 @@ export function isThere(path: string): boolean {
     Deno.statSync(path);
     return true;
   } catch (error) {
-    if (error instanceof Deno.errors.NotFound || error instanceof Deno.errors.NotADirectory) return false;
+    if (isMissing(error)) return false;
     throw error;
   }
+}
+
+function isMissing(error: unknown): boolean {
+  const { NotFound, NotADirectory, FilesystemLoop } = Deno.errors;
+  return [NotFound, NotADirectory, FilesystemLoop].some((kind) => error instanceof kind);
 }
 
 /**
@@ -108,25 +114,35 @@ export function isThere(path: string): boolean {
  */
 export function lockOfPath(repository: Repository, path: string, from: string = Deno.cwd()): string {
   const { root, name } = repository;
-  if (!isInside(repository, path, from)) {
-    throw new UsageError(`Cannot claim ${path}: it is outside of ${root}`);
-  }
-  const target = withoutLinks(resolve(from, path));
+  const target = targetIn(repository, resolve(from, path));
+  if (target === undefined) throw new UsageError(`Cannot claim ${path}: it is outside of ${root}`);
   const inside = relative(root, target);
   const lock = lockNameOf(inside === "" ? name : `${name}/${inside}`);
   return lock.length > LOCK_NAME_BYTES_MAX ? lockOfPath(repository, dirname(target)) : lock;
 }
 
-/** Whether a path is in the working tree, or its top. */
-function isInside({ root }: Repository, path: string, from: string = Deno.cwd()): boolean {
-  return `${withoutLinks(resolve(from, path))}/`.startsWith(`${root}/`);
+/** Returns what an absolute path stands for in the working tree. A link to the outside stands for itself. */
+function targetIn({ root }: Repository, path: string): string | undefined {
+  const itself = join(withoutLinks(dirname(path)), basename(path));
+  return [withoutLinks(path), itself].find((target) => `${target}/`.startsWith(`${root}/`));
 }
 
-/** Resolves the links in a path whose end may not exist yet. */
-function withoutLinks(path: string): string {
-  for (let known = path;; known = dirname(known)) {
-    if (isThere(known)) return join(Deno.realPathSync(known), relative(known, path));
+/** Most links that are followed in one path, as in path_resolution(7). */
+const LINKS_MAX = 40;
+
+/** Resolves the links in a path whose end may not exist yet: a write through a link creates its target. */
+function withoutLinks(path: string, linksLeft = LINKS_MAX): string {
+  let [known, missing] = [path, path];
+  while (!isThere(known)) [known, missing] = [dirname(known), known];
+  const real = Deno.realPathSync(known);
+  try {
+    if (missing !== known && linksLeft > 0 && Deno.lstatSync(missing).isSymlink) {
+      return withoutLinks(resolve(real, Deno.readLinkSync(missing), relative(missing, path)), linksLeft - 1);
+    }
+  } catch (error) {
+    if (!isMissing(error)) throw error;
   }
+  return join(real, relative(known, path));
 }
 
 /** Returns the lock of something that is no file: a ticket, a port, a build output. */
@@ -135,9 +151,27 @@ export function lockOfName({ name }: Repository, what: string): string {
 }
 
 /** Lists the locks that may be held without a server, where no daemon knows them all: those with a file. */
-export function locksWithFiles({ directory }: Repository): string[] {
+export async function locksWithFiles({ directory }: Repository): Promise<string[]> {
   const files = isThere(directory) ? [...Deno.readDirSync(directory)] : [];
-  return files.flatMap(({ name }) => lockOfFile(name) ?? []).filter((lock) => !isBelow(lock));
+  const locks = await Promise.all(
+    files.map(({ name }) => HASHED_NAME.test(name) ? lockInFile(join(directory, name)) : lockOfFile(name)),
+  );
+  return locks.filter((lock) => lock !== undefined).filter((lock) => !isBelow(lock));
+}
+
+/** Returns the path lock in the holder note of a file. If it was just granted, that takes a moment. */
+async function lockInFile(file: string): Promise<string | undefined> {
+  for (let restMs = UNKNOWN_MS;; restMs -= LOOK_MS) {
+    try {
+      const path = parseHolderNote(Deno.readFileSync(file))?.path;
+      const ageMs = Date.now() - Number(Deno.statSync(file).mtime);
+      if (path !== undefined || restMs <= 0 || ageMs > UNKNOWN_MS) return path;
+    } catch (error) {
+      if (isMissing(error) || error instanceof Deno.errors.PermissionDenied) return undefined;
+      throw error;
+    }
+    await new Promise((resolve) => setTimeout(resolve, LOOK_MS));
+  }
 }
 
 /** Returns the path or name that a lock stands for, for people: without line breaks and the like. */
@@ -208,7 +242,7 @@ export async function holdersAround(client: Client, repository: Repository, lock
   const own = await holdersOf(client, lock);
   const { paths = [] } = own.report;
   const here = paths.filter(({ daemon }) => daemon === undefined);
-  const names = new Set(locksWithFiles(repository).filter((name) => isRelated(name, lock)));
+  const names = new Set((await locksWithFiles(repository)).filter((name) => isRelated(name, lock)));
   for (const { daemon, path } of paths) if (daemon !== undefined && path !== undefined) names.add(path);
   const found = await Promise.all([...names].sort().map((name) => holdersOf(client, name)));
   const elsewhere = found.flatMap(({ holders }) => holders).filter(({ path }) => path !== undefined);

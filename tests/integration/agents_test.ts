@@ -207,6 +207,34 @@ Deno.test("guard knows an agent's own claim, however long its path and its reaso
   match(await other.ask("claims"), /^src\/db\/user.ts: first@/);
 });
 
+Deno.test("without a server, others see a claim whose path is too long for the name of its lock file", async () => {
+  using repository = newRepository();
+  await using one = (await Agent.start("first", repository.path)).agent;
+  await using other = (await Agent.start("second", repository.path)).agent;
+  const path = "docs/Руководство пользователя/Начало.md";
+  equal(await other.ask("claims"), "Nothing is claimed");
+  match(await one.ask("claim", { paths: [path], reason: "typo" }), RegExp(`is yours: ${path}`));
+  match(await other.ask("claims"), RegExp(`^${path}: [^\n]+$`));
+  match(await other.ask("claim", { paths: ["docs"], reason: "move" }), RegExp(`^${path}: `, "m"));
+  equal((await other.ask("hook", "docs") as unknown as { code: number }).code, 2);
+  await one.ask("release");
+  equal(await other.ask("claims"), "Nothing is claimed");
+});
+
+Deno.test("a link stands for its target, also a missing one; for itself when it leads outside or nowhere", async () => {
+  using repository = newRepository();
+  await using one = (await Agent.start("first", repository.path)).agent;
+  await using other = (await Agent.start("second", repository.path)).agent;
+  const links = { "src/new": "db/new", chain: "src/new", outside: "/etc/passwd", loop: "loop" };
+  for (const [link, target] of Object.entries(links)) Deno.symlinkSync(target, `${repository.path}/${link}`);
+  match(await one.ask("claim", { paths: ["src/db", "outside", "loop"], reason: "r" }), /is yours/);
+  for (const path of [...Object.keys(links), "chain/user.ts"]) {
+    match(await other.ask("claim", { paths: [path], reason: "r" }), /it is taken/, path);
+  }
+  equal((await other.ask("hook", "chain") as unknown as { code: number }).code, 2);
+  deepEqual(await one.ask("guard", "outside"), { code: 0, text: "outside is yours\n" });
+});
+
 Deno.test("agents of two clones see each other's claims on a server", async () => {
   using clone = newRepository();
   using other = newRepository();

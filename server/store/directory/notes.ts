@@ -154,7 +154,7 @@ export function readHolderNote(calls: FileCalls, fd: number, reader?: string): P
   const bytes = new Uint8Array(VALUE_AT);
   if (calls.read(fd, bytes, 0) < NOTE_TEXT_AT) return undefined;
   const number = readNumber(bytes, 0, "T");
-  const note = parseParty(new TextDecoder().decode(bytes.subarray(NOTE_TEXT_AT)));
+  const note = parseHolderNote(bytes);
   if (number < 0 || note === undefined || (note.writer !== undefined && note.writer === reader)) {
     return undefined;
   }
@@ -175,7 +175,9 @@ interface SignedParty extends HolderNote {
   readonly writer?: string;
 }
 
-function parseParty(text: string): SignedParty | undefined {
+/** Returns the note in the bytes of a lock file. Its holder may have left. */
+export function parseHolderNote(bytes: Uint8Array): SignedParty | undefined {
+  const text = new TextDecoder().decode(bytes.subarray(NOTE_TEXT_AT, VALUE_AT));
   const end = text.indexOf("\n");
   if (end < 0 || !text.startsWith("{")) return undefined;
   try {
