@@ -355,8 +355,8 @@ export async function join(
   { membership, waits, signal }: Waiting & { readonly membership: Membership },
 ): Promise<InitialMember[]> {
   const ours = peerUrl(cluster, cluster.self);
+  let members: readonly ClusterMember[] = [];
   for (;;) {
-    let members: readonly ClusterMember[] = [];
     try {
       members = await membership.list();
       const former = members.find(({ peerUrls }) => peerUrls.includes(ours));
@@ -390,7 +390,7 @@ function adviceOn(cluster: ManagedCluster, members: readonly ClusterMember[]): s
   const strange = members.filter(({ peerUrls }) => !peerUrls.some((url) => wanted.has(url)));
   const removals = strange.map(({ id, peerUrls }) => `${peerUrls} (etcdctl member remove ${id})`);
   return removals.length === 0
-    ? ""
+    ? "; they do when all of them are up: start one that is down, or remove it (etcdctl member remove)"
     : `; it has members that --etcd-managed does not name: ${removals.join(", ")}`;
 }
 

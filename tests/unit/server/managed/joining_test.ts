@@ -80,6 +80,16 @@ Deno.test("join says what it waits for, and whom the hosts do not name", async (
   ]);
 });
 
+Deno.test("join advises no new cluster once members have answered, though the next one is down", async () => {
+  const fake = new Fake(["a", "10.0.0.1"], ["b", "10.0.0.2"]);
+  const fail = () => Promise.reject(new EtcdFault("no", { ambiguous: true, reason: "failed" }));
+  fake.add = () => (fake.list = fail)();
+  const [abort, waited] = [new AbortController(), [] as string[]];
+  const waits = (reason: string) => void (waited.push(reason) === 2 && abort.abort());
+  await rejects(join(CLUSTER, { membership: fake, waits, signal: abort.signal }), { name: "AbortError" });
+  deepEqual(waited.map((reason) => reason.includes("start one that is down")), [true, true]);
+});
+
 Deno.test("join says what to do when there has never been a cluster", async () => {
   const fake = new Fake();
   fake.list = () => Promise.reject(new EtcdFault("nobody there", { ambiguous: true, reason: "failed" }));
