@@ -479,7 +479,7 @@ class Connection implements HttpConnection, Client {
   /** Reads on after a pause. */
   #resume = () => {};
   #parse = (_bytes: Uint8Array) => {};
-  #deadline: ReturnType<typeof setTimeout> | undefined;
+  #cancelCut: (() => void) | undefined;
   readonly #closed = new AbortController();
   readonly #connections: Connections;
 
@@ -570,8 +570,8 @@ class Connection implements HttpConnection, Client {
 
   /** Sets the time that the peer has for what it has to do next, in place of an earlier one. */
   cutIn(ms: number): void {
-    clearTimeout(this.#deadline);
-    if (ms <= WAIT_MS_MAX && !this.socket.destroyed) this.#deadline = setTimeout(() => this.cut(), ms);
+    this.#cancelCut?.();
+    if (ms <= WAIT_MS_MAX && !this.socket.destroyed) this.#cancelCut = this.#connections.cutLater(this, ms);
   }
 
   cut(): void {

@@ -339,6 +339,21 @@ export class Connections {
   }
 
   /**
+   * Cuts a connection after `delayMs`, in its address's share of the time: thousands may be due together.
+   * Returns a function that cancels that.
+   */
+  cutLater(connection: HttpConnection, delayMs: number): () => void {
+    let due: AbortController | undefined;
+    const timer = setTimeout(() => {
+      const { signal } = due = new AbortController();
+      const cut = () => this.turn(() => connection.cut());
+      void this.scheduler.run(endsShare(connection.peer), cut, { afterMs: CUT_MS, signal });
+    }, delayMs);
+    // With a reason, since making the default one takes time.
+    return () => due ? due.abort("cancelled") : clearTimeout(timer);
+  }
+
+  /**
    * Resolves when there is time for the TLS handshake of a peer, or when its socket has closed. Returns
    * undefined when there is time now.
    */
@@ -543,6 +558,8 @@ export class Connections {
 
 /** For how long a TLS handshake counts, in milliseconds: with a certificate of 4,096 bits it takes 4. */
 const TLS_MS = 2;
+/** What the runtime takes after a connection with TLS was cut, about, in milliseconds. */
+const CUT_MS = 0.3;
 
 /** How long the daemon works until sockets and timers have a turn, in milliseconds. */
 const ROUND_MS = 3;
@@ -578,6 +595,11 @@ export interface Client {
 export function httpShare(account: string, { isVital = false } = {}): Client {
   const conversation = { introduced: true, account: `${isVital ? "vital" : "http"} ${account}` };
   return { workedMs: 0, peer: account, conversation };
+}
+
+/** Returns what it charges for closing connections: a line of their own, behind which no request waits. */
+export function endsShare(peer: string): Client {
+  return { workedMs: 0, peer, conversation: { introduced: false, account: `ends at ${peer}` } };
 }
 
 /** Work of one account that waits. */

@@ -9,7 +9,7 @@ import { nextTick } from "node:process";
 import { Duplex } from "node:stream";
 import { createSecureContext, type SecureContext, TLSSocket } from "node:tls";
 import { gobRefusal, isGob } from "../dialect/legacy.ts";
-import type { Connections, Scheduler } from "./connections.ts";
+import { type Connections, endsShare, type Scheduler } from "./connections.ts";
 
 /** The credentials for TLS: PEM texts (RFC 7468). */
 export interface TlsCredentials {
@@ -151,6 +151,9 @@ export function listenError(
  * certificate.
  */
 export function checkCredentials(credentials: TlsCredentials): void {
+  // Of several keys, that listener may check another one than `node:tls` takes.
+  const keys = credentials.key.match(/-----BEGIN [A-Z ]*PRIVATE KEY-----/g)?.length ?? 0;
+  if (keys > 1) throw new Error(`want one key, got ${keys}`);
   Deno.listenTls({ hostname: "127.0.0.1", port: 0, ...credentials }).close();
 }
 
@@ -199,9 +202,7 @@ async function turnToEnd(stream: Duplex, { scheduler, peer }: TlsOptions): Promi
   const closed = new AbortController();
   // With a reason, since making the default one takes time.
   stream.once("close", () => closed.abort("closed"));
-  // A line of their own, behind which no request waits for its decryption.
-  const client = { workedMs: 0, peer, conversation: { introduced: false, account: `ends at ${peer}` } };
-  await scheduler.run(client, () => {}, { afterMs: CLOSE_MS, signal: closed.signal });
+  await scheduler.run(endsShare(peer), () => {}, { afterMs: CLOSE_MS, signal: closed.signal });
 }
 
 /**

@@ -84,7 +84,7 @@ class TcpConnection extends Connection implements Wire {
   /** Whether this connection is registered to be flushed at the end of the turn. */
   #isListed = false;
   #sending: Promise<void> | undefined;
-  #linger: ReturnType<typeof setTimeout> | undefined;
+  #cancelCut: (() => void) | undefined;
   /** Set while the last frame is delayed. */
   #pause: { readonly over: Promise<void>; forget(): void } | undefined;
 
@@ -190,7 +190,7 @@ class TcpConnection extends Connection implements Wire {
   }
 
   cut(): void {
-    clearTimeout(this.#linger);
+    this.#cancelCut?.();
     this.#pause?.forget();
     if (this.#state === "closed") return;
     this.#state = "closed";
@@ -330,7 +330,7 @@ class TcpConnection extends Connection implements Wire {
   }
 
   #cutIn(delayMs: number): void {
-    clearTimeout(this.#linger);
-    if (this.#state !== "closed") this.#linger = setTimeout(() => this.cut(), delayMs);
+    this.#cancelCut?.();
+    if (this.#state !== "closed") this.#cancelCut = this.#connections.cutLater(this, delayMs);
   }
 }

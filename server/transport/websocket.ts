@@ -97,6 +97,7 @@ class WebSocketConnection extends Connection implements Wire {
   #closing: CloseCode | undefined;
   #isCloseSent = false;
   #timer: ReturnType<typeof setTimeout> | undefined;
+  #cancelCut: (() => void) | undefined;
 
   constructor(socket: Socket, { connections, converse, takesGob, peer }: UpgradeOptions) {
     super();
@@ -186,6 +187,7 @@ class WebSocketConnection extends Connection implements Wire {
 
   cut(): void {
     clearTimeout(this.#timer);
+    this.#cancelCut?.();
     this.#closing ??= CLOSE.policy;
     this.#written = [];
     this.#socket.destroy();
@@ -201,7 +203,7 @@ class WebSocketConnection extends Connection implements Wire {
     this.#isCloseSent = true;
     this.#connections.leave(this);
     this.#socket.write(frameBytes(OPCODE.close, Uint8Array.of(code >> 8, code & 0xff)));
-    this.#timer = setTimeout(() => this.#connections.turn(() => this.cut()), CLOSE_MS);
+    this.#cancelCut = this.#connections.cutLater(this, CLOSE_MS);
   }
 
   async #read(bytes: Uint8Array): Promise<void> {

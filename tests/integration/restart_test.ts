@@ -339,7 +339,11 @@ for (const flags of [[], ["--sole"]]) {
     const startedMs = performance.now();
     for (const signal of ["SIGKILL", "SIGTERM", "SIGKILL"] as const) {
       daemon = await restart(daemon, directory.path, signal, flags);
-      equal((await Promise.all(all.map((lock) => lock.verify()))).filter((is) => !is).length, 0);
+      const areHeld = await Promise.all(all.map((lock) => lock.verify()));
+      deepEqual(
+        all.filter((_, index) => !areHeld[index]).map(({ name, signal }) => [name, signal.reason]),
+        [],
+      );
       deepEqual(all.map(({ token }) => token), tokens);
       deepEqual(await countLasting(daemon), counted);
       const heldForS = (performance.now() - startedMs) / 1_000;

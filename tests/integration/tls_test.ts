@@ -369,6 +369,7 @@ Deno.test({
     const spoil: (() => void)[] = [
       () => Deno.writeTextFileSync(good.cert, "no certificate"),
       () => Deno.copyFileSync(other.key, good.key),
+      () => Deno.writeTextFileSync(good.key, Deno.readTextFileSync(other.key), { append: true }),
       () => Deno.removeSync(good.key),
       () => {
         const expired = makeCertificates(files.path, "expired", -1);

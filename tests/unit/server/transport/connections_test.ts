@@ -81,6 +81,21 @@ Deno.test("[P-60] Connections cuts strangers that do not read before a client, w
   deepEqual(cut, ["192.0.2.5", "192.0.2.4"]);
 });
 
+Deno.test("[P-86] Connections serves others between cuts that are due together, which can still be cancelled", async () => {
+  const { connections, connection } = setUp();
+  const cut: number[] = [];
+  const last = Promise.withResolvers<void>();
+  const cancels = Array.from({ length: 200 }, (_, index) => {
+    return connections.cutLater({ peer: "192.0.2.2", cut: () => void cut.push(index) }, 0);
+  });
+  connections.cutLater({ peer: "192.0.2.2", cut: last.resolve }, 0);
+  await new Promise((resolve) => setTimeout(resolve, 0));
+  await connections.serve(connection, () => cancels[199]?.());
+  await last.promise;
+  connections.scheduler.close();
+  deepEqual([cut.length, cut.includes(199)], [199, false]);
+});
+
 Deno.test("[P-86] Connections ends the sessions of those that it cuts together in later turns", () => {
   const { connections, connection: { conversation }, timers, clock } = setUp();
   const happened: string[] = [];
