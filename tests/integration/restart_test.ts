@@ -339,11 +339,7 @@ for (const flags of [[], ["--sole"]]) {
     const startedMs = performance.now();
     for (const signal of ["SIGKILL", "SIGTERM", "SIGKILL"] as const) {
       daemon = await restart(daemon, directory.path, signal, flags);
-      const areHeld = await Promise.all(all.map((lock) => lock.verify()));
-      deepEqual(
-        all.filter((_, index) => !areHeld[index]).map(({ name, signal }) => [name, signal.reason]),
-        [],
-      );
+      await Promise.all(all.map(async (lock) => ok(await lock.verify(), lock.signal.reason ?? lock.name)));
       deepEqual(all.map(({ token }) => token), tokens);
       deepEqual(await countLasting(daemon), counted);
       const heldForS = (performance.now() - startedMs) / 1_000;
