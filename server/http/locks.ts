@@ -22,6 +22,7 @@ import { assert } from "../base/assert.ts";
 import { noOption } from "../base/random_text.ts";
 import { epochMsOf } from "../base/clock.ts";
 import { Shares } from "../base/shares.ts";
+import { TRY_ADMISSION_MS } from "../lock/claims.ts";
 import type { Access } from "../session/access.ts";
 import type { Command, Session, SessionListener } from "../session/session.ts";
 import { adoptSession, type Sessions } from "../session/sessions.ts";
@@ -33,6 +34,8 @@ import type { HttpClient, RestAcquire } from "./request.ts";
 
 /** For how long the sending of an answer counts in the share of its client, in milliseconds. */
 const ANSWER_MS = 0.2;
+/** How long a request without a `wait` waits for the journals of ended daemons, in milliseconds. */
+const SEARCH_MS = 10_000;
 
 export interface HttpLocksParts extends HttpSessionParts {
   readonly limits: { readonly httpLocksMax: number; readonly idempotencyKeysMax: number };
@@ -67,7 +70,20 @@ export interface Asker extends HttpClient {
    * HttpLocks.foundBy}; null: by nothing, so the lock ends with this one.
    */
   readonly foundBy?: string | null;
+  /** How much of the wait is over already, in milliseconds. */
+  readonly waitedMs?: number;
 }
+
+/** The caller of a request that may be about a lock of a daemon that has ended. */
+interface Searcher {
+  readonly caller: Access;
+  readonly signal?: AbortSignal;
+  /** The `wait` of an acquire, in milliseconds. */
+  readonly waitMs?: number | undefined;
+}
+
+/** The requests that wait until the journals were searched for one session. */
+type Search = Set<PromiseWithResolvers<void>>;
 
 interface Entry extends HttpLock {
   /** The account that it counts for. */
@@ -87,7 +103,7 @@ export class HttpLocks {
   readonly #locks = new Map<string, Map<string, Entry>>();
   readonly #keys: LockKeys;
   /** Sessions of dead daemons that are being looked for, by their ids and the subjects of their callers. */
-  readonly #continuing = new Map<string, Promise<void>>();
+  readonly #continuing = new Map<string, Search>();
   readonly #replays: Replays<Entry>;
   readonly #shares: Shares;
 
@@ -106,7 +122,12 @@ export class HttpLocks {
   /** Requests a lock; resolves when it is held. Rejects with a {@link Refusal}. */
   async acquire(asked: RestAcquire, asker: Asker): Promise<HttpLock> {
     const { signal, key, caller } = asker;
-    if (asked.session !== undefined && key !== undefined) await this.#continue(asked.session, key, caller);
+    if (asked.session !== undefined && key !== undefined) {
+      const { clock } = this.#parts.sessions;
+      const sinceMs = clock.now();
+      await this.#continue(asked.session, key, { caller, signal, waitMs: asked.command.wait });
+      asker = { ...asker, waitedMs: clock.now() - sinceMs };
+    }
     const entry = this.#repeated(asked, asker) ?? this.#begin(asked, asker);
     const waits = entry.session.awaits(entry.request);
     const { promise: woken, resolve: wake } = Promise.withResolvers<void>();
@@ -148,10 +169,11 @@ export class HttpLocks {
   /** Returns the lock of a caller that has its key. Rejects with a {@link Refusal}. */
   async find(
     id: string,
-    { key, caller }: { readonly key: string | null; readonly caller: Access },
+    searcher: Searcher & { readonly key: string | null },
   ): Promise<HttpLock> {
+    const { key, caller } = searcher;
     if (key === null) throw badRequest("Cannot find the lock's key: want the header Distrilock-Key");
-    if (!this.#find(id)) await this.#continue(id, key, caller);
+    if (!this.#find(id)) await this.#continue(id, key, searcher);
     const entry = this.#find(id);
     if (!entry) throw this.#isAt(id);
     if (entry.session.awaits(entry.request)) throw notHeld(id);
@@ -165,9 +187,10 @@ export class HttpLocks {
   }
 
   /** Returns the lock that the caller acquired with that {@link Asker.foundBy} at a daemon that has ended. */
-  async foundBy(caller: Access, text: string): Promise<HttpLock | undefined> {
+  async foundBy(searcher: Searcher, text: string): Promise<HttpLock | undefined> {
+    const { caller } = searcher;
     const id = this.#keys.sessionOf(replayKey(caller, text));
-    await this.#continue(id, this.#keys.keyOf(id), caller);
+    await this.#continue(id, this.#keys.keyOf(id), searcher);
     const [entry] = this.#locks.get(id)?.values() ?? [];
     // Not one that a copy of the request has begun here meanwhile: that may be a wait.
     return entry?.session.belongsTo(caller) && entry.replay === undefined ? entry : undefined;
@@ -236,7 +259,7 @@ export class HttpLocks {
   }
 
   #begin(asked: RestAcquire, asker: Asker): Entry {
-    const { caller, idempotencyKey, onEnd } = asker;
+    const { caller, idempotencyKey, onEnd, waitedMs = 0 } = asker;
     const { account } = caller;
     const refusal = this.#shares.refusal(account);
     if (refusal) {
@@ -244,7 +267,9 @@ export class HttpLocks {
       throw new Refusal({ code: "LIMIT", message: `Cannot lock over HTTP: ${refusal}` });
     }
     const session = this.#sessionFor(asked, asker);
-    const granted = session.ask("granted", asked.command);
+    // It stays a wait, which ends with TIMEOUT.
+    const wait = asked.command.wait && Math.max(1, Math.ceil(asked.command.wait - waitedMs));
+    const granted = session.ask("granted", { ...asked.command, wait });
     const entry = this.#add({
       session,
       request: session.lastRequest,
@@ -282,21 +307,53 @@ export class HttpLocks {
   }
 
   /** Continues the locks of a session whose daemon has ended, for a caller that has their key. */
-  async #continue(lock: string, key: string, caller: Access): Promise<void> {
+  async #continue(
+    lock: string,
+    key: string,
+    { caller, signal, waitMs = SEARCH_MS }: Searcher,
+  ): Promise<void> {
     const { sessions: { store } } = this.#parts;
     const [id = ""] = lock.split(".", 1);
     if (!store.savesSessions || this.#locks.has(id) || !this.#keys.fits(id, key)) return;
     // Several requests may come at once. Another subject finds nothing, whatever key it has.
-    const search = `${id} ${caller.subject}`;
-    const continuing = this.#continuing.get(search) ??
-      this.#goOn(id, caller).finally(() => this.#continuing.delete(search));
-    this.#continuing.set(search, continuing);
-    await continuing;
+    const name = `${id} ${caller.subject}`;
+    const search = this.#continuing.getOrInsertComputed(name, () => this.#search(name, { id, caller }));
+    const request = Promise.withResolvers<void>();
+    const message = "Cannot look for locks of daemons that have ended: the file server does not answer";
+    const giveUp = () => request.reject(new Refusal({ code: "STORE_UNAVAILABLE", message }));
+    const timer = setTimeout(giveUp, signal?.aborted ? 0 : Math.max(waitMs, TRY_ADMISSION_MS));
+    signal?.addEventListener("abort", giveUp);
+    search.add(request);
+    try {
+      await request.promise;
+    } finally {
+      clearTimeout(timer);
+      signal?.removeEventListener("abort", giveUp);
+      search.delete(request);
+    }
   }
 
-  async #goOn(id: string, caller: Access): Promise<void> {
+  /** Begins a search. The store drops it if no request waits for it when its turn comes. */
+  #search(name: string, { id, caller }: { readonly id: string; readonly caller: Access }): Search {
+    const search: Search = new Set();
+    const end = () => {
+      if (this.#continuing.get(name) === search) this.#continuing.delete(name);
+    };
+    const isWanted = () => {
+      // No later request may take its result for "not found".
+      if (search.size === 0) end();
+      return search.size > 0;
+    };
+    this.#goOn(caller, { id, isWanted }).finally(end).then(
+      () => search.forEach(({ resolve }) => resolve()),
+      (error) => search.forEach(({ reject }) => reject(error)),
+    );
+    return search;
+  }
+
+  async #goOn(caller: Access, before: FormerSession): Promise<void> {
     const { sessions: { store } } = this.#parts;
-    const session = this.#newSession({ caller, profile: undefined }, { before: id });
+    const session = this.#newSession({ caller, profile: undefined }, { before });
     // The store may still have locks of a session that has ended here: their names are kept for a while.
     if (!await session.continued) return;
     const { locks } = store.holdingsOf(session.id as SessionId);
@@ -428,10 +485,17 @@ export interface HttpSessionParts {
 export interface HttpSessionTerms {
   /** How long it outlives its daemon, in milliseconds, where the store saves sessions. */
   readonly graceMs?: number;
-  /** The id of a session to continue, whose daemon has ended. */
-  readonly before?: string;
+  /** The session to continue. */
+  readonly before?: FormerSession;
   /** The id of a new session; absent: any. */
   readonly id?: string;
+}
+
+/** A session of a daemon that has ended. */
+interface FormerSession {
+  readonly id: string;
+  /** Whether a request still waits for it. */
+  readonly isWanted: () => boolean;
 }
 
 /** One kind of effect. */
@@ -491,22 +555,15 @@ export class HttpSession implements SessionListener {
         this.#session = sessions.open(this, profile, terms);
       });
     }
-    this.id = before ?? this.#session?.id ?? "";
+    this.id = before?.id ?? this.#session?.id ?? "";
   }
 
-  #continue(session: string, access: Access): Promise<boolean> {
+  #continue({ id: session, isWanted }: FormerSession, access: Access): Promise<boolean> {
     const { sessions, turn } = this.#parts;
     const { promise, resolve, reject } = Promise.withResolvers<boolean>();
     // No client knows the secret: its locks are continued by their key alone.
     const resume = { session, secret: crypto.randomUUID() };
-    const how = {
-      attempt: 1,
-      access,
-      listener: this,
-      transport: "http",
-      isWanted: () => true,
-      isProven: true,
-    };
+    const how = { attempt: 1, access, listener: this, transport: "http", isWanted, isProven: true };
     turn(() => {
       const isAsked = adoptSession(sessions, resume, how, (found) => {
         if (found && "code" in found) return reject(new Refusal(found));

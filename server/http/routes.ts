@@ -189,8 +189,8 @@ function answerUnknown({ method, path }: HttpRequest, methods: readonly string[]
 function lockRoutes(parts: HttpParts, locks: HttpLocks): Routes {
   const { limits } = parts;
   /** Returns the lock of the path. Its key is in a header, since URLs end up in logs. */
-  const find = ({ params, headers, caller }: HttpRequest): Promise<HttpLock> =>
-    locks.find(params.lock ?? "", { key: headers.get("distrilock-key"), caller });
+  const find = ({ params, headers, caller, signal }: HttpRequest): Promise<HttpLock> =>
+    locks.find(params.lock ?? "", { key: headers.get("distrilock-key"), caller, signal });
   return {
     "POST /v1/locks": (request) => acquire(request, parts, locks),
     "GET /v1/locks/:lock": async (request) => json(describe(await find(request))),

@@ -21,7 +21,7 @@ const STATE_TTL_MS_DEFAULT = 24 * 3_600_000;
 
 /** Returns the handlers of `/terraform/NAME`, which is also the lock name. */
 export function terraformRoutes(parts: HttpParts, locks: HttpLocks): Routes {
-  const { limits, sessions: { gate } } = parts;
+  const { limits, sessions: { gate, clock } } = parts;
   return {
     "LOCK /terraform/*": async (request) => {
       const caller = basicCallerOf(request, gate);
@@ -39,12 +39,18 @@ export function terraformRoutes(parts: HttpParts, locks: HttpLocks): Routes {
         labels: { Version },
         client: { host: request.peer, ...clientOf(Who) },
       }, limits.httpWaitMsMax);
-      const asker = { caller, profile: undefined, signal: request.signal };
+      const asker = { caller, profile: undefined, signal: request.signal, waitMs: asked.command.wait };
+      const sinceMs = clock.now();
       const key = replayKeyOf(name, ID);
       // The job may have got the lock from a daemon that has ended.
-      if (!locks.repeated(caller, key) && await locks.foundBy(caller, key)) return json({ ID });
+      if (!locks.repeated(caller, key) && await locks.foundBy(asker, key)) return json({ ID });
       try {
-        await locks.acquire(asked, { ...asker, idempotencyKey: key, foundBy: key });
+        await locks.acquire(asked, {
+          ...asker,
+          idempotencyKey: key,
+          foundBy: key,
+          waitedMs: clock.now() - sinceMs,
+        });
         return json({ ID });
       } catch (error) {
         if (!(error instanceof Refusal) || !["BUSY", "TIMEOUT"].includes(error.error.code)) throw error;
@@ -57,7 +63,7 @@ export function terraformRoutes(parts: HttpParts, locks: HttpLocks): Routes {
       if (ID !== undefined && typeof ID !== "string") throw badRequest("Cannot read field ID: want a text");
       const name = nameOf(request);
       const key = replayKeyOf(name, String(ID));
-      const own = locks.repeated(caller, key) ?? await locks.foundBy(caller, key);
+      const own = locks.repeated(caller, key) ?? await locks.foundBy({ caller, signal: request.signal }, key);
       if (own) await locks.release(own);
       else await forceUnlock(parts, { caller, name, id: ID });
       return json({});

@@ -27,6 +27,7 @@ import type { Mode } from "../../../../client/protocol/modes.ts";
 import type { Clock } from "../../../base/clock.ts";
 import { Heap, type Task, type Timed } from "../../../base/deadlines.ts";
 import type { Log } from "../../../base/log.ts";
+import { Shares } from "../../../base/shares.ts";
 import type { Admission, Candidate } from "../../../lock/claims.ts";
 import type { SessionId, SetValue } from "../../../lock/commands.ts";
 import { compatible, covers, coversAny, MODE_BIT, union as unionOfSet } from "../../../lock/mode.ts";
@@ -688,6 +689,9 @@ export class NfsClaims implements Arbiter {
   }
 }
 
+/** Most unanswered searches for sessions: those of clients that have left stay queued until their turn. */
+export const SEARCHES_MAX = 10_000;
+
 type LeftAnswered = (left: LeftNames, now: number) => void;
 
 /** The journals of a directory on NFS. They are written a little later than the answers of the daemon. */
@@ -705,6 +709,7 @@ class RemoteJournals implements SessionJournals {
   /** Who waits for the locks of dead daemons. */
   readonly #lists = new Set<LeftAnswered>();
   #isListing = false;
+  readonly #searches = new Shares("the limit for searches in journals", SEARCHES_MAX);
   /** Who waits for the changes that were sent, and who for those that are sent next. */
   #afterSent: (() => void)[] = [];
   readonly #afterNext: (() => void)[] = [];
@@ -796,7 +801,17 @@ class RemoteJournals implements SessionJournals {
         found(answer.refusal);
       }, asker && { ...asker, isUrgent: true });
     };
+    const { account = "" } = asker ?? {};
+    const refusal = this.#searches.refusal(account);
+    if (refusal) {
+      return void proceed({
+        code: "STORE_UNAVAILABLE",
+        message: `Cannot look for the session now: ${refusal}`,
+      });
+    }
+    this.#searches.add(account, 1);
     find(false, (found) => {
+      this.#searches.add(account, -1);
       if (!found || "code" in found) proceed(found);
       else if (isProven(found.saved)) find(true, proceed);
       else proceed(undefined);

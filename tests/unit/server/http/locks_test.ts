@@ -105,6 +105,44 @@ Deno.test("[H-7] acquire of a client that has left already takes nothing", async
   await bench.checkEmpty();
 });
 
+/** Lets the store answer no search in its journals by itself, as while a file server is away. */
+function holdSearches({ store }: LockBench) {
+  const searches: { readonly isWanted: (() => boolean) | undefined; findNothing(): void }[] = [];
+  Object.defineProperty(store, "savesSessions", { value: true });
+  store.adoptSession = (_id, { isWanted }, done) => {
+    searches.push({ isWanted, findNothing: () => done(undefined) });
+  };
+  return searches;
+}
+
+Deno.test("[I-17] [I-11] a request does not wait for the journals beyond its time, nor when its client has left", async () => {
+  using bench = new LockBench();
+  const searches = holdSearches(bench);
+  const [caller, client] = [OPEN_ACCESS, new AbortController()];
+  const leaving = bench.locks.foundBy({ caller, signal: client.signal, waitMs: 60_000 }, "job");
+  const trying = bench.locks.foundBy({ caller, waitMs: 0 }, "job");
+  await rejects(within("the refusal", trying), refusedAs("STORE_UNAVAILABLE"));
+  deepEqual(searches.map(({ isWanted }) => isWanted?.()), [true]);
+  client.abort();
+  await rejects(within("the end", leaving), refusedAs("STORE_UNAVAILABLE"));
+  equal(searches[0]?.isWanted?.(), false);
+  // One that was dropped has not looked: the next request has a search of its own.
+  searches[0]?.findNothing();
+  const next = bench.locks.foundBy({ caller }, "job");
+  equal(searches.length, 2);
+  searches[1]?.findNothing();
+  equal(await next, undefined);
+  await bench.checkEmpty();
+});
+
+Deno.test("[I-17] the time of a search in the journals is part of the wait", async () => {
+  using bench = new LockBench();
+  bench.acquire(bench.open(new Ear()), 1);
+  const { lock } = bench.ask({ wait: 5_000, waitedMs: 4_000 });
+  bench.pass(1_000);
+  await rejects(within("the refusal", lock), refusedAs("TIMEOUT"));
+});
+
 Deno.test("[H-7] unsent gives back a lock that its client was not told of", async () => {
   using bench = new LockBench();
   bench.locks.unsent(await bench.ask().lock);

@@ -12,6 +12,7 @@ import { slotNames } from "../../../../../server/lock/slots.ts";
 import { IDLE_FILE_MS, NOTE_INTERVAL_MS } from "../../../../../server/store/directory/claims.ts";
 import { MARK_RETRY_MS, RUNS } from "../../../../../server/store/directory/grace_marks.ts";
 import { PRIVATE_DIRECTORY } from "../../../../../server/store/directory/lock_files.ts";
+import { SEARCHES_MAX } from "../../../../../server/store/directory/nfs/nfs_claims.ts";
 import { secretOf } from "../../../../../server/store/directory/saved_sessions.ts";
 import { MARK_SLOTS } from "../../../../../server/store/directory/record.ts";
 import { FaultyFiles } from "../../../../support/faulty_files.ts";
@@ -1018,6 +1019,22 @@ onEach("[P-40] other daemons know who holds a lock that was converted downward",
     ok(answer?.type === "described");
     deepEqual([answer.outsideHolder?.mode, answer.outsideHolder?.token], [mode, token]);
   }
+});
+
+Deno.test("[I-11] while the file server is away, a client has only its share of the searches for sessions", () => {
+  using bench = new StoreBench();
+  const daemon = bench.daemon(SAVES.NFS);
+  let refused = 0;
+  const search = (account: string, id: number) => {
+    const asker = { account, isProven: () => true, isWanted: () => false };
+    daemon.store.adoptSession(`${id}` as SessionId, asker, (found) => refused += found ? 1 : 0);
+  };
+  for (let id = 0; id <= SEARCHES_MAX; id++) search("greedy", id);
+  equal(refused, SEARCHES_MAX / 4);
+  search("polite", 0);
+  daemon.work();
+  search("greedy", 0);
+  equal(refused, SEARCHES_MAX / 4);
 });
 
 Deno.test("an older lock in NL does not hide a holder from other daemons, whether its own lives or not", () => {
