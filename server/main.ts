@@ -74,6 +74,8 @@ async function loadAgentServer(): Promise<typeof import("./commands/mcp.ts")> {
 async function loadAgentCommands(): Promise<readonly Command[]> {
   const { SERVER_OPTIONS } = await import("../client/cli/commands.ts");
   const { REPOSITORY_OPTIONS } = await import("./commands/repository.ts");
+  const help = "claim at these daemons; without it no daemon is asked, whatever DISTRILOCK_SERVER says";
+  const serverOptions = SERVER_OPTIONS.map((each) => each.name === "server" ? { ...each, help } : each);
   return [
     {
       name: "mcp",
@@ -83,7 +85,7 @@ async function loadAgentCommands(): Promise<readonly Command[]> {
         `Serves one coding agent over the Model Context Protocol, on standard input and output: put it into the settings of the agent. All agents and people that work in the repository see who has claimed what. What an agent has claimed is free when its process ends.
 
 Without --server the claims are in the repository's own .git/distrilock, and no daemon is needed.`,
-      options: [...REPOSITORY_OPTIONS, ...SERVER_OPTIONS],
+      options: [...REPOSITORY_OPTIONS, ...serverOptions],
       examples: [[
         "claude mcp add distrilock -- distrilock mcp",
         "for one agent; others have a settings file",
@@ -103,7 +105,7 @@ Without --server the claims are in the repository's own .git/distrilock, and no 
         },
         { name: "claimed", help: "refuse what is free, too: it has to be claimed first" },
         ...REPOSITORY_OPTIONS,
-        ...SERVER_OPTIONS,
+        ...serverOptions,
       ],
       examples: [
         ["distrilock guard --hook", "in the hook of an agent that runs before each edit"],

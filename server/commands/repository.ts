@@ -35,7 +35,7 @@ export const REPOSITORY_OPTIONS: readonly OptionSpec[] = [
   {
     name: "repository",
     value: "NAME",
-    help: "what the repository is called in the names of its locks",
+    help: "begins the names of its locks (repository; with --server or --directory the name of its folder)",
   },
 ];
 
