@@ -78,7 +78,7 @@ export interface Asker extends HttpClient {
 interface Searcher {
   readonly caller: Access;
   readonly signal?: AbortSignal;
-  /** The `wait` of an acquire, in milliseconds. */
+  /** The `wait` of an acquire or a convert, in milliseconds. */
   readonly waitMs?: number | undefined;
 }
 
@@ -94,6 +94,11 @@ interface Entry extends HttpLock {
   readonly askers: Set<() => void>;
   wasGranted: boolean;
   hasEnded: boolean;
+}
+
+/** Returns what is left of a wait, in milliseconds. It never becomes a try, whose refusal is another. */
+export function restOfWait(waitMs: number, waitedMs: number): number {
+  return waitMs && Math.max(1, Math.ceil(waitMs - waitedMs));
 }
 
 /** The locks of HTTP clients at one daemon. */
@@ -267,8 +272,7 @@ export class HttpLocks {
       throw new Refusal({ code: "LIMIT", message: `Cannot lock over HTTP: ${refusal}` });
     }
     const session = this.#sessionFor(asked, asker);
-    // It stays a wait, which ends with TIMEOUT.
-    const wait = asked.command.wait && Math.max(1, Math.ceil(asked.command.wait - waitedMs));
+    const wait = asked.command.wait && restOfWait(asked.command.wait, waitedMs);
     const granted = session.ask("granted", { ...asked.command, wait });
     const entry = this.#add({
       session,
@@ -319,7 +323,7 @@ export class HttpLocks {
     const name = `${id} ${caller.subject}`;
     const search = this.#continuing.getOrInsertComputed(name, () => this.#search(name, { id, caller }));
     const request = Promise.withResolvers<void>();
-    const message = "Cannot look for locks of daemons that have ended: the file server does not answer";
+    const message = "Cannot look for locks of daemons that have ended: the file server has not answered yet";
     const giveUp = () => request.reject(new Refusal({ code: "STORE_UNAVAILABLE", message }));
     const timer = setTimeout(giveUp, signal?.aborted ? 0 : Math.max(waitMs, TRY_ADMISSION_MS));
     signal?.addEventListener("abort", giveUp);

@@ -18,7 +18,7 @@ import { httpShare } from "../transport/connections.ts";
 import { ASSETS } from "../web/assets.ts";
 import { dutchRoutes } from "./double_dutch.ts";
 import { EventStreams } from "./events.ts";
-import { askOnce, type HttpLock, HttpLocks, type HttpLocksParts } from "./locks.ts";
+import { askOnce, type HttpLock, HttpLocks, type HttpLocksParts, restOfWait } from "./locks.ts";
 import { openApiDocument } from "./openapi.ts";
 import { badRequest, problemAnswer, Refusal } from "./problem.ts";
 import {
@@ -188,9 +188,7 @@ function answerUnknown({ method, path }: HttpRequest, methods: readonly string[]
  */
 function lockRoutes(parts: HttpParts, locks: HttpLocks): Routes {
   const { limits } = parts;
-  /** Returns the lock of the path. Its key is in a header, since URLs end up in logs. */
-  const find = ({ params, headers, caller, signal }: HttpRequest): Promise<HttpLock> =>
-    locks.find(params.lock ?? "", { key: headers.get("distrilock-key"), caller, signal });
+  const find = (request: HttpRequest) => findLock(request, locks);
   return {
     "POST /v1/locks": (request) => acquire(request, parts, locks),
     "GET /v1/locks/:lock": async (request) => json(describe(await find(request))),
@@ -213,7 +211,7 @@ function lockRoutes(parts: HttpParts, locks: HttpLocks): Routes {
       lock.ttlMs = ttlMs;
       return json({ lock: lock.id, ttl: ttlMs, expires, expiresIn: locks.expiresInMs(lock, expires) });
     },
-    "POST /v1/locks/:lock/convert": async (request) => convert(request, await find(request), limits),
+    "POST /v1/locks/:lock/convert": (request) => convert(request, parts, locks),
     "POST /v1/locks/:lock/verify": async (request) => {
       const { id, session, request: lock } = await find(request);
       const command = readRest("verify", await request.bodyFields(limits), { lock });
@@ -228,6 +226,12 @@ function lockRoutes(parts: HttpParts, locks: HttpLocks): Routes {
       return json({ lock: lock.id });
     },
   };
+}
+
+/** Returns the lock of the path. Its key is in a header, since URLs end up in logs. */
+function findLock(request: HttpRequest, locks: HttpLocks, waitMs?: number): Promise<HttpLock> {
+  const { params, headers, caller, signal } = request;
+  return locks.find(params.lock ?? "", { key: headers.get("distrilock-key"), caller, signal, waitMs });
 }
 
 /** Returns a held lock as it is now. Throws a {@link Refusal} when it has ended. */
@@ -276,12 +280,16 @@ async function acquire(
 /** Converts a lock. The wait is withdrawn when the client disconnects. */
 async function convert(
   request: HttpRequest,
-  { id, session, request: lock }: HttpLock,
-  limits: Limits,
+  { limits, sessions: { clock } }: HttpParts,
+  locks: HttpLocks,
 ): Promise<Answer> {
-  const command = readRest("convert", await request.bodyFields(limits), { lock });
-  const wait = readRestWait(command.wait, limits.httpWaitMsMax);
-  const converted = session.ask("converted", { ...command, wait });
+  // Read before the lock is known: the search for that is part of the wait.
+  const command = readRest("convert", await request.bodyFields(limits), { lock: 1 });
+  const waitMs = readRestWait(command.wait, limits.httpWaitMsMax);
+  const sinceMs = clock.now();
+  const { id, session, request: lock } = await findLock(request, locks, waitMs);
+  const wait = restOfWait(waitMs, clock.now() - sinceMs);
+  const converted = session.ask("converted", { ...command, lock, wait });
   const conversion = session.lastRequest;
   const withdraw = () => session.cancel(conversion);
   if (request.signal.aborted) withdraw();

@@ -3,6 +3,7 @@ import { deepEqual, equal, notEqual, ok, rejects, throws } from "node:assert/str
 import { existsSync } from "node:fs";
 import { type Client, connect, type Mode } from "../../client/mod.ts";
 import type { HeldLock } from "../../client/protocol/messages.ts";
+import { createApp } from "../../server/http/routes.ts";
 import { runCommand, startCommand } from "../support/command.ts";
 import {
   type DaemonProcess,
@@ -185,6 +186,32 @@ Deno.test("[P-30] [H-10] further locks of an HTTP session have new ids at the ne
   const later = await peer.acquire({ name: "later", session }, { key });
   equal((await peer.ask(`DELETE /v1/locks/${released.lock}`, { key })).status, 404);
   equal((await peer.ask(`GET /v1/locks/${later.lock}`, { key })).status, 200);
+});
+
+Deno.test("[I-17] HTTP requests wait for journals that cannot be read as long as their own wait", async () => {
+  using directory = temporaryDirectory();
+  const searches: ((found: undefined) => void)[] = [];
+  await using daemon = await startDaemon(directory.path, [], {
+    createApp(parts) {
+      parts.sessions.store.adoptSession = (_id, _asker, done) => void searches.push(done);
+      return createApp(parts);
+    },
+  });
+  const peer = new RestPeer(daemon);
+  const grant = await peer.acquire({ name: "a" });
+  await peer.release(grant);
+  const { lock, key, session } = grant;
+  const ask = (wait: number) =>
+    Promise.all([
+      peer.ask(`POST /v1/locks/${lock}/convert`, { key, body: { mode: "PR", wait } }),
+      peer.ask("POST /v1/locks", { key, body: { name: "b", session, wait } }),
+      peer.ask(`LOCK /terraform/c?wait=${wait}`, { body: { ID: "job" } }),
+    ].map(async (answer) => (await answer).status));
+  const patient = ask(60_000);
+  await eventually("both sessions are looked for", () => searches.length === 2);
+  deepEqual(await ask(0), [503, 503, 503]);
+  for (const done of searches) done(undefined);
+  deepEqual(await patient, [404, 410, 200]);
 });
 
 Deno.test("[H-11] the look at an HTTP lock tells the value at the next daemon as before", async () => {
