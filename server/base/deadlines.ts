@@ -12,6 +12,8 @@ import { assert } from "./assert.ts";
  * all of them.
  */
 const EXPIRED_MAX = 64;
+/** How many due entries are sorted by account for each that is taken. All at once would take a long turn. */
+const SORTED_MAX = 1_024;
 /** How many steps of such work a turn does though it is late: the machine may have held it up. */
 export const STEPS_MIN = 4;
 /** How long work that can be interrupted may take in one turn, in milliseconds. */
@@ -115,6 +117,67 @@ export class Heap<T extends Timed> {
 }
 
 /**
+ * A heap in which the thousands of deadlines of one account do not delay those of others [P-86]. Entries are
+ * taken in their order, until many were due in a row. Then accounts take turns, until none is due.
+ */
+export class FairHeap<T extends Timed> extends Heap<T> {
+  readonly #accountOf: (entry: T) => string;
+  /** Due entries that have left the common heap, by account; the first one has the next turn. */
+  readonly #overdue = new Map<string, Heap<T>>();
+  /** The account of each of these entries. */
+  readonly #accounts = new Map<T, string>();
+  #dueInRow = 0;
+
+  constructor(accountOf: (entry: T) => string = () => "", onSooner?: () => void) {
+    super(onSooner);
+    this.#accountOf = accountOf;
+  }
+
+  override get size(): number {
+    return super.size + this.#accounts.size;
+  }
+
+  /** While accounts take turns, returns a deadline that has passed, though not always the earliest. */
+  override nextMs(): number {
+    return this.#overdue.size === 0 ? super.nextMs() : this.#overdue.values().next().value!.nextMs();
+  }
+
+  override remove(entry: T): void {
+    const account = this.#accounts.size === 0 ? undefined : this.#accounts.get(entry);
+    if (account === undefined) return super.remove(entry);
+    const own = this.#overdue.get(account)!;
+    own.remove(entry);
+    this.#accounts.delete(entry);
+    if (own.size === 0) this.#overdue.delete(account);
+  }
+
+  override takeDue(now: number): T | undefined {
+    const isInOrder = this.#dueInRow < EXPIRED_MAX && this.#overdue.size === 0;
+    const entry = isInOrder ? super.takeDue(now) : this.#takeInTurn(now);
+    this.#dueInRow = this.nextMs() <= now ? this.#dueInRow + 1 : 0;
+    return entry;
+  }
+
+  #takeInTurn(now: number): T | undefined {
+    for (let count = 0; count < SORTED_MAX; count++) {
+      const entry = super.takeDue(now);
+      if (!entry) break;
+      const account = this.#accountOf(entry);
+      this.#overdue.getOrInsertComputed(account, () => new Heap()).add(entry);
+      this.#accounts.set(entry, account);
+    }
+    const [next] = this.#overdue;
+    const entry = next?.[1].takeDue(now);
+    if (!next || !entry) return undefined;
+    const [account, own] = next;
+    this.#accounts.delete(entry);
+    this.#overdue.delete(account);
+    if (own.size > 0) this.#overdue.set(account, own);
+    return entry;
+  }
+}
+
+/**
  * The tasks of one daemon that are due at some time.
  *
  * ```ts
@@ -172,15 +235,15 @@ export class Timers extends Heap<Task> {
 /**
  * The deadlines of all entries of one kind. It is itself a task of the daemon, due with the first of them.
  */
-export class Deadlines<T extends Timed> extends Heap<T> implements Task {
+export class Deadlines<T extends Timed> extends FairHeap<T> implements Task {
   dueMs = Infinity;
   heapIndex = -1;
   readonly #timers: Timers;
   readonly #expire: (entry: T, now: number) => void;
 
   /** `expire` is called with each entry that is due, after its removal from the heap. */
-  constructor(timers: Timers, expire: (entry: T, now: number) => void) {
-    super();
+  constructor(timers: Timers, expire: (entry: T, now: number) => void, accountOf?: (entry: T) => string) {
+    super(accountOf);
     this.#timers = timers;
     this.#expire = expire;
   }
@@ -196,7 +259,7 @@ export class Deadlines<T extends Timed> extends Heap<T> implements Task {
     if (isFirst) this.#timers.set(this, this.nextMs());
   }
 
-  /** Handles the entries that are due, in their order. After very many, or slow ones, the rest waits. */
+  /** Handles the entries that are due. After very many, or slow ones, the rest waits. */
   run(now: number): void {
     for (let count = 0; count < EXPIRED_MAX; count++) {
       if (count >= STEPS_MIN && this.#timers.isLate(now)) break;

@@ -468,7 +468,7 @@ class GobReader {
     const length = this.number();
     const start = this.at;
     this.at += length;
-    return new TextDecoder().decode(this.#bytes.subarray(start, this.at));
+    return new TextDecoder("utf-8", { ignoreBOM: true }).decode(this.#bytes.subarray(start, this.at));
   }
 }
 

@@ -553,7 +553,7 @@ function judgeOwners(
     : `chown -R ${uid ?? 0}:${gid ?? 0} ${tree} && chmod -R u+rwX ${tree}`;
   const [first] = closed;
   const forbidden = first === undefined ? undefined : owners[NEEDED.includes(first) ? "fail" : "warn"](
-    `${closed.length} files cannot be opened by whom the directory is for, as ${first}: their owner or their mode is wrong`,
+    `files cannot be opened by whom the directory is for, as ${first} (${closed.length} in all): their owner or their mode is wrong`,
     forAll ?? give,
   );
   return [

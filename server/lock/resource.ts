@@ -9,7 +9,7 @@
 import { type Mode, MODES } from "../../client/protocol/modes.ts";
 import { assert } from "../base/assert.ts";
 import type { Conversion, Place } from "./request.ts";
-import { allConflict, CONFLICTS, MODE_BIT } from "./mode.ts";
+import { CONFLICTS, MODE_BIT } from "./mode.ts";
 import { PlaceList, WaitQueue } from "./queue.ts";
 
 const NO_CONVERSIONS: ReadonlySet<Conversion> = new Set();
@@ -41,6 +41,8 @@ export class Resource {
   #heldByMode: ByMode<Place> | undefined;
   /** The conversions, also by their new modes; created for the first one, like the queue. */
   #converting: { readonly all: Set<Conversion>; readonly byMode: ByMode<Conversion> } | undefined;
+  /** Those of them that are ADMITTING; created for the first one. */
+  #admitting: ByMode<Conversion> | undefined;
   #newestToken = 0;
 
   constructor(
@@ -70,8 +72,8 @@ export class Resource {
    */
   get claimedModes(): number {
     let modes = this.heldModes;
-    if (this.convertingModes === 0) return modes;
-    for (const { state, mode } of this.conversions) if (state === "admitting") modes |= MODE_BIT[mode];
+    if (!this.#admitting) return modes;
+    for (const mode of MODES) if (this.#admitting[mode].size > 0) modes |= MODE_BIT[mode];
     return modes;
   }
 
@@ -98,15 +100,21 @@ export class Resource {
    * `passed` are skipped.
    */
   nextConversion(passed: number): Conversion | undefined {
-    let ahead = 0;
-    for (const conversion of this.conversions) {
-      const { state, mode, place } = conversion;
-      const free = (CONFLICTS[mode] & (this.heldModesWithout(place) | ahead)) === 0;
-      if (free && state === "waiting" && (passed & MODE_BIT[mode]) === 0) return conversion;
-      ahead |= MODE_BIT[mode];
-      if (allConflict(this.convertingModes & ~passed, ahead)) return undefined;
+    if (!this.#converting) return undefined;
+    // Thousands may wait. What blocks the first one of a mode also blocks the later ones, except that
+    // the only holder of a mode does not block itself.
+    const found = setsIn(this.#converting.byMode, this.convertingModes)
+      .map((sameMode) => sameMode.values().find(({ state }) => state === "waiting"));
+    for (const mode of MODES) {
+      if (this.#counts[mode] === 1) {
+        found.push(this.holdersIn(MODE_BIT[mode]).next().value.request.conversion);
+      }
     }
-    return undefined;
+    const isFree = ({ state, mode, place, arrival }: Conversion) =>
+      place.resource === this && state === "waiting" && (passed & MODE_BIT[mode]) === 0 &&
+      (CONFLICTS[mode] & this.heldModesWithout(place)) === 0 &&
+      this.conversionsIn(CONFLICTS[mode], arrival).next().done;
+    return found.filter((one) => one !== undefined).sort((a, b) => a.arrival - b.arrival).find(isFree);
   }
 
   /** Returns the set of modes of all other held places. */
@@ -194,6 +202,13 @@ export class Resource {
     this.conversions = all.add(conversion);
     byMode[conversion.mode].add(conversion);
     this.convertingModes |= MODE_BIT[conversion.mode];
+  }
+
+  /** Changes the state of a conversion. */
+  setState(conversion: Conversion, state: Conversion["state"]): void {
+    conversion.state = state;
+    if (state === "admitting") (this.#admitting ??= noSets())[conversion.mode].add(conversion);
+    else this.#admitting?.[conversion.mode].delete(conversion);
   }
 
   /** Removes a conversion that has ended. */

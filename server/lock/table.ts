@@ -49,7 +49,15 @@ import type {
 } from "./commands.ts";
 import { covers, MODE_BIT, union } from "./mode.ts";
 import { modeAt, sortNames } from "./paths.ts";
-import { Conversion, LockRequest, Place, SessionLocks, type Waiter, WARNING_SHARE } from "./request.ts";
+import {
+  accountOf,
+  Conversion,
+  LockRequest,
+  Place,
+  SessionLocks,
+  type Waiter,
+  WARNING_SHARE,
+} from "./request.ts";
 import { Resource } from "./resource.ts";
 import { refuseSlots, toBreak, withoutSlot } from "./slots.ts";
 import { findCycle, findCycleThrough } from "./wait_graph.ts";
@@ -138,7 +146,7 @@ export class LockTable {
 
   constructor({ claims, effects, timers, limits, epochMs }: LockTableOptions) {
     this.#timers = timers;
-    this.#deadlines = new Deadlines(timers, (waiter, now) => this.#expire(waiter, now));
+    this.#deadlines = new Deadlines(timers, (waiter, now) => this.#expire(waiter, now), accountOf);
     this.#claims = claims;
     this.#emit = effects;
     this.#answers = new Answers(effects, { epochMs, world: claims });
@@ -1067,7 +1075,7 @@ export class LockTable {
         this.#conversionWaits(conversion);
         this.#claims.awaitOutside(resource.name, mode, now);
       } else {
-        conversion.state = "admitting";
+        resource.setState(conversion, "admitting");
         request.session.waitedEnough(conversion);
         if (waitMs === 0) conversion.dueMs = now + TRY_ADMISSION_MS;
       }
@@ -1103,7 +1111,7 @@ export class LockTable {
   #conversionAdmitted(conversion: Conversion, answer: Exclude<Admission, "later">, now: number): void {
     const { state, mode, resource, request: { session } } = conversion;
     if (state === "admitting") {
-      conversion.state = "waiting";
+      resource.setState(conversion, "waiting");
       session.waits(conversion);
       this.#decideConversion(conversion, answer, now);
     }
@@ -1138,7 +1146,7 @@ export class LockTable {
   #endConversion(conversion: Conversion): void {
     const { request, resource } = conversion;
     if (conversion.state === "waiting") request.session.waitedEnough(conversion);
-    conversion.state = "ended";
+    resource.setState(conversion, "ended");
     request.conversion = undefined;
     request.session.conversions.delete(conversion.id);
     this.#deadlines.remove(conversion);

@@ -144,6 +144,8 @@ function checkHeld(resource: Resource): number {
     converting === resource.convertingModes,
     "convertingModes is the set of modes that conversions are to have",
   );
+  for (const { state, mode } of resource.conversions) if (state === "admitting") modes |= MODE_BIT[mode];
+  assert(modes === resource.claimedModes, "claimedModes has the modes that are held or being admitted");
   return held.filter(({ orphan }) => !orphan).length;
 }
 

@@ -485,7 +485,7 @@ export class KeptLocks {
     { detachedSessionsMax }: { readonly detachedSessionsMax: number },
   ) {
     this.#store = store;
-    this.#due = new Deadlines(timers, (kept, now) => this.#release(kept, now));
+    this.#due = new Deadlines(timers, (kept, now) => this.#release(kept, now), ({ account }) => account);
     this.#shares = new Shares("detachedSessionsMax", detachedSessionsMax);
   }
 

@@ -126,7 +126,7 @@ export class Sessions {
     this.gate = options.gate;
     this.observer = options.observer;
     this.store = options.store;
-    this.#detached = new Deadlines(options.timers, (session) => this.end(session));
+    this.#detached = new Deadlines(options.timers, (session) => this.end(session), ({ account }) => account);
     this.kept = new KeptLocks(options.store, options.timers, options.limits);
     this.watches = new Watches({
       limits: options.limits,

@@ -142,7 +142,11 @@ export class Connections {
     this.#shares = new Shares("connectionsMax", options.limits.connectionsMax);
     this.scheduler = new Scheduler(options.clock);
     this.#awaited = new Deadlines(options.timers, (connection, now) => this.#timeOut(connection, now));
-    this.#ending = new Deadlines(options.timers, ({ conversation }) => conversation.ended());
+    this.#ending = new Deadlines(
+      options.timers,
+      ({ conversation }) => conversation.ended(),
+      ({ conversation }) => conversation.account ?? "",
+    );
     this.#heartbeats = new Heartbeats(options.timers, () => this.#flush());
   }
 

@@ -10,9 +10,9 @@ rule(
   async (stage) => {
     const [writer, reader] = [await stage.connect(), await stage.connect()];
     equal((await writer.ask({ id: 2, op: "acquire", name: "a", mode: "PW" })).value, undefined);
-    equal((await writer.ask({ id: 3, op: "set", lock: 2, value: "page 7 – done" })).ok, true);
+    equal((await writer.ask({ id: 3, op: "set", lock: 2, value: "\ufeffpage 7 – done" })).ok, true);
     await writer.ask({ id: 4, op: "release", lock: 2 });
-    const value = { text: "page 7 – done", valid: true };
+    const value = { text: "\ufeffpage 7 – done", valid: true };
     deepEqual((await reader.ask({ id: 2, op: "acquire", name: "a", mode: "CR" })).value, value);
     await reader.ask({ id: 3, op: "release", lock: 2 });
     await using other = await startDaemon(stage.directory);

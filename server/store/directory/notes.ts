@@ -76,7 +76,7 @@ export class ValueBlocks {
     const number = readNumber(this.#block, 0, state);
     const bytes = this.#block.subarray(LINE_BYTES, LINE_BYTES + Math.floor(number / HASHES));
     if (fnv1a(bytes, 0, bytes.length) !== number % HASHES) return undefined;
-    return { text: new TextDecoder().decode(bytes), state, number };
+    return { text: new TextDecoder("utf-8", { ignoreBOM: true }).decode(bytes), state, number };
   }
 
   /** Writes a value for a holder that has not released the lock yet. Throws a TokenError. */

@@ -29,7 +29,7 @@ import type {
   ValueBlock,
 } from "../../../client/protocol/messages.ts";
 import { type Clock, epochMsOf } from "../../base/clock.ts";
-import { Heap } from "../../base/deadlines.ts";
+import { FairHeap } from "../../base/deadlines.ts";
 import type { Log } from "../../base/log.ts";
 import { Shares } from "../../base/shares.ts";
 import {
@@ -68,6 +68,7 @@ import {
 import { covers } from "../../lock/mode.ts";
 import { modeAt } from "../../lock/paths.ts";
 import {
+  accountOf,
   addTo,
   type ContinuedRequest,
   Conversion,
@@ -231,7 +232,7 @@ export class EtcdStore implements Store {
   readonly #sessions: EtcdSessions;
   readonly #order = new SendOrder();
   /** Also has all waits of the cluster that end: see {@link EtcdStore.#deleteOverdue}. */
-  readonly #deadlines: Heap<LocalRequest | LocalConversion | Reply | Waiter>;
+  readonly #deadlines: FairHeap<LocalRequest | LocalConversion | Reply | Waiter>;
   /** Requests that have waited long for their turn. They are due, too, as soon as etcd is silent. */
   readonly #undecided = new Set<LocalRequest | LocalConversion | Waiter>();
   readonly #dueQuota: Quota;
@@ -276,7 +277,10 @@ export class EtcdStore implements Store {
     this.#options = options;
     this.#used = new Shares("locksMax", options.limits.locksMax ?? Infinity);
     // Answers of etcd come outside of turns.
-    this.#deadlines = new Heap(wake);
+    this.#deadlines = new FairHeap((due) => {
+      if (due instanceof LockRequest || due instanceof Conversion) return accountOf(due);
+      return ("what" in due ? due.asker : "lock" in due ? due.lock.session : due.session)?.account ?? "";
+    }, wake);
     this.#dueQuota = new Quota(DUE_PER_LOOK, options.nextLook);
     this.#taskTurns = new CallLimiter(options.nextLook, { most: Infinity, perLook: TASKS_PER_LOOK });
     this.#breakTurns = new CallLimiter(options.nextLook, { most: Infinity, perLook: 1 });

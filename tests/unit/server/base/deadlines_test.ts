@@ -182,6 +182,23 @@ Deno.test("Deadlines.run leaves some of a few entries for the next call when eac
   ok(heard.length > 1 && heard.length < 10 && timers.nextMs() === heard.length, `${heard.length} at once`);
 });
 
+Deno.test("[P-86] Deadlines of accounts take turns when many are due, and can be removed or moved meanwhile", () => {
+  const timers = new Timers();
+  const heard: number[] = [];
+  const accountOf = ({ dueMs }: Entry) => dueMs < 990 ? "eve" : "ana";
+  const deadlines = new Deadlines<Entry>(timers, ({ dueMs }) => heard.push(dueMs), accountOf);
+  const entries = Array.from({ length: 1_000 }, (_, index) => entry(index));
+  for (const each of entries) deadlines.add(each);
+  timers.run(1_000);
+  timers.run(1_000);
+  deepEqual([heard.length, heard.filter((dueMs) => dueMs >= 990).length, deadlines.size], [128, 10, 872]);
+  for (const each of entries.slice(500)) deadlines.remove(each);
+  deadlines.add(Object.assign(entries[500]!, { dueMs: 2_000 }));
+  while (timers.nextMs() <= 1_000) timers.run(1_000);
+  deepEqual(heard.filter((dueMs) => dueMs < 990), [...Array(500).keys()]);
+  deepEqual([deadlines.size, timers.nextMs()], [1, 2_000]);
+});
+
 Deno.test("Timers.run runs a task once, also one that is due again at once", () => {
   const timers = new Timers();
   let runs = 0;

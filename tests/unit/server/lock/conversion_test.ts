@@ -598,3 +598,21 @@ Deno.test("[P-39] [P-33] two and three conversions at once: exactly as many are 
     }
   }
 });
+
+Deno.test("[P-86] the end of a conversion does not look at the thousands of others of its name", () => {
+  const bench = new LockBench();
+  bench.open("a", "b");
+  bench.acquire("a", 1, "EX");
+  for (let id = 1; id <= 1_000; id++) bench.acquire("b", id, "NL");
+  for (let id = 1; id <= 1_000; id++) bench.convert("b", id, "CR", { request: 1_000 + id });
+  const conversions = [...bench.table.resources.get("x")!.conversions];
+  let looks = 0;
+  Object.defineProperty(conversions.at(-1), "mode", { get: () => (looks++, "CR") });
+  for (let id = 1; id <= 200; id++) {
+    bench.cancel("b", 1_000 + id);
+    bench.timers.run(bench.now);
+  }
+  bench.release("a", 1);
+  equal(bench.effects.filter(({ type }) => type === "converted").length, 800);
+  ok(looks < 100, `${looks} looks at the last one`);
+});

@@ -86,3 +86,27 @@ for (const [what, open] of Object.entries({ ...STAGES, "NFS": ON_NFS })) {
     equal(await ask([..."abcdef"], { waitMs: 0 }), "granted");
   });
 }
+
+for (const [what, open] of Object.entries({ ...STAGES, "NFS": ON_NFS })) {
+  Deno.test(`[P-86] [I-17] a wait and a lock on ${what} end before most of another client's overdue waits`, async () => {
+    await using stage = open();
+    const store = stage.stores[0]!;
+    const [ana, eve] = ["ana", "eve"] as [SessionId, SessionId];
+    for (const id of [ana, eve]) store.openSession(id, undefined, 0, { graceMs: 0, account: id });
+    const startMs = stage.nowMs;
+    const lock = (session: SessionId, request: number, name: string, more = {}) =>
+      store.acquire({ session, request, names: [name], mode: "EX", waitMs: 100, ...more }, stage.nowMs);
+    lock(ana, 1, "x");
+    lock(ana, 2, "y", { ttlMs: 150 });
+    await stage.settle();
+    for (let request = 1; request <= 600; request++) lock(eve, request, "x");
+    lock(ana, 3, "x", { waitMs: 150 });
+    await stage.settle();
+    stage.effects.length = 0;
+    for (let turn = 0; turn < 20; turn++) await stage.at(startMs + 200);
+    const ends = stage.effects.filter((effect) => effect.type === "refused" || effect.type === "lost");
+    equal(ends.length, 602);
+    const early = ends.slice(0, 300).filter(({ session }) => session === ana);
+    deepEqual(early.map((end) => "code" in end ? end.code : end.reason).sort(), ["TIMEOUT", "expired"]);
+  });
+}
