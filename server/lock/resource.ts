@@ -8,12 +8,12 @@
  */
 import { type Mode, MODES } from "../../client/protocol/modes.ts";
 import { assert } from "../base/assert.ts";
-import type { Conversion, Place } from "./request.ts";
+import type { Conversion, LockRequest, Place } from "./request.ts";
 import { CONFLICTS, MODE_BIT } from "./mode.ts";
 import { PlaceList, WaitQueue } from "./queue.ts";
 
 const NO_CONVERSIONS: ReadonlySet<Conversion> = new Set();
-/** So many holders or conversions are searched one by one; more of them by their modes. */
+/** So many holders are searched one by one; more of them by their modes. */
 const FEW = 64;
 
 /** Holders or conversions by their modes, each in the order in which they got it. */
@@ -59,6 +59,12 @@ export class Resource {
   /** The number of waiting places, without conversions. */
   get waiting(): number {
     return this.queue?.size ?? 0;
+  }
+
+  /** The lock of the first conversion, or else the first request of the queue. */
+  get firstWaiter(): LockRequest | undefined {
+    const [first] = this.conversions.size > 0 ? this.conversions : this.queue?.inOrder() ?? [];
+    return first?.request;
   }
 
   /** The set of modes that block the queue: held ones, and the new ones of conversions. */
@@ -148,15 +154,18 @@ export class Resource {
     for (const places of setsIn(this.#heldByMode, modes)) yield* places;
   }
 
-  /** Yields the conversions to a set of modes that arrived before `arrival`, as {@link holdersIn} does. */
+  /** Yields the conversions to a set of modes that arrived before `arrival`, in their order. */
   *conversionsIn(modes: number, arrival = Infinity): Generator<Conversion> {
     if (!this.#converting) return;
-    const { all, byMode } = this.#converting;
-    for (const conversions of all.size <= FEW ? [all] : setsIn(byMode, modes)) {
-      for (const conversion of conversions) {
-        if (conversion.arrival >= arrival) break;
-        if (MODE_BIT[conversion.mode] & modes) yield conversion;
-      }
+    const rests = setsIn(this.#converting.byMode, modes & this.convertingModes).map((set) => set.values());
+    const heads = rests.map((rest) => rest.next().value);
+    for (;;) {
+      let first: Conversion | undefined;
+      for (const head of heads) if (head && head.arrival < (first?.arrival ?? arrival)) first = head;
+      if (!first) return;
+      yield first;
+      const index = heads.indexOf(first);
+      heads[index] = rests[index]!.next().value;
     }
   }
 

@@ -47,7 +47,7 @@ import type {
   SetValue,
   Spared,
 } from "./commands.ts";
-import { covers, MODE_BIT, union } from "./mode.ts";
+import { CONFLICTS, covers, MODE_BIT, union } from "./mode.ts";
 import { modeAt, sortNames } from "./paths.ts";
 import {
   accountOf,
@@ -1017,8 +1017,8 @@ export class LockTable {
     if (waits) {
       this.#wait(request, place, now);
       // Conversions that waited for it precede it from now on, which may close a cycle.
-      for (const { resource } of request.places) {
-        for (const conversion of [...resource.conversions]) this.#closesCircle(conversion);
+      for (const { resource, mode } of request.places) {
+        for (const conversion of [...resource.conversionsIn(CONFLICTS[mode])]) this.#closesCircle(conversion);
       }
     } else {
       if (answer === "outside") this.#answers.blocked(request, "BUSY");

@@ -222,7 +222,7 @@ function* conflictingHolders(
 
 /** The state of a walk for one mode of one name. */
 interface Walk {
-  /** The conversions or waiters that were not visited yet. */
+  /** The conflicting conversions or waiters that were not visited yet. */
   readonly rest: Iterator<Conversion | Place>;
   next: Conversion | Place | undefined;
   /** The skipped lock: that of the first conversion. */
@@ -259,13 +259,13 @@ class BlockerWalk {
       yield* conflictingHolders(resource, mode);
       for (const { place } of resource.conversionsIn(CONFLICTS[mode])) yield place;
     }
-    yield* this.#before(walk, mode, request.arrival);
+    yield* this.#before(walk, request.arrival);
   }
 
   *#ofConversion({ resource, mode, place, arrival }: Conversion): Generator<Place> {
     const walks = this.#conversions.getOrInsertComputed(resource, () => new Map());
     const isFirst = !walks.has(mode);
-    const walk = walks.getOrInsertComputed(mode, () => begin(resource.conversions));
+    const walk = walks.getOrInsertComputed(mode, () => begin(resource.conversionsIn(CONFLICTS[mode])));
     if (isFirst) {
       walk.own = place;
       this.count += resource.countIn(CONFLICTS[mode]);
@@ -274,17 +274,17 @@ class BlockerWalk {
       if (conflict(mode, walk.own.mode)) yield walk.own;
       walk.own = undefined;
     }
-    yield* this.#before(walk, mode, arrival);
+    yield* this.#before(walk, arrival);
   }
 
-  /** Yields the remaining places that arrived before `arrival` and conflict with `mode`. */
-  *#before(walk: Walk, mode: Mode, arrival: number): Generator<Place> {
+  /** Yields the remaining places that arrived before `arrival`. */
+  *#before(walk: Walk, arrival: number): Generator<Place> {
     for (;;) {
       const { next } = walk;
       if (!next || (next instanceof Conversion ? next : next.request).arrival >= arrival) return;
       this.count++;
       walk.next = walk.rest.next().value;
-      if (conflict(mode, next.mode)) yield next instanceof Conversion ? next.place : next;
+      yield next instanceof Conversion ? next.place : next;
     }
   }
 }

@@ -81,7 +81,16 @@ export class AnswerBench {
       daemon: "d",
       arbiter: (host) =>
         this.claims = new NfsClaims(
-          { courier, belief: BELIEF, clock, bootMs: () => this.bootMs, wake, log, entry },
+          {
+            courier,
+            belief: BELIEF,
+            clock,
+            timers: this.timers,
+            bootMs: () => this.bootMs,
+            wake,
+            log,
+            entry,
+          },
           host,
         ),
     });

@@ -40,7 +40,7 @@ export function inlineNfsStore(options: InlineNfsStoreOptions): {
   readonly store: DirectoryStore;
   readonly courier: InlineCourier;
 } {
-  const { calls, directory, clock, limits, leaseMs, reports = [], lookAt, lanes, daemon } = options;
+  const { calls, directory, clock, timers, limits, leaseMs, reports = [], lookAt, lanes, daemon } = options;
   // No two hosts were started at the same time.
   const upMs = HOST_APART_MS * hosts++;
   const bootMs = () => upMs + clock.now();
@@ -57,7 +57,7 @@ export function inlineNfsStore(options: InlineNfsStoreOptions): {
   const entry = { text: () => JSON.stringify({ daemon }), onTexts: () => {} };
   const log = operatorLog(reports);
   const store = DirectoryStore.remote(options, (host) => {
-    return new NfsClaims({ courier, belief, clock, bootMs, wake: () => {}, log, entry }, host);
+    return new NfsClaims({ courier, belief, clock, timers, bootMs, wake: () => {}, log, entry }, host);
   });
   return { store, courier };
 }

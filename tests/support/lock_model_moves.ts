@@ -172,7 +172,7 @@ export class ModelMoves extends ModelState {
       this.wait(request);
       for (const name of request.names) {
         for (const one of this.conversions.filter((one) => one.request.names[0] === name)) {
-          this.refuseCircle(one);
+          if (!friends(one.mode, request.mode)) this.refuseCircle(one);
         }
       }
     } else {

@@ -83,7 +83,7 @@ export interface LocalClaimsOptions {
   readonly turns?: Turns;
   /** Absent in a worker, where the main thread decides when to try again. */
   readonly timers?: Timers;
-  readonly host?: Pick<ArbiterHost, "retry" | "holderOf" | "awaited">;
+  readonly host?: Pick<ArbiterHost, "retry" | "waiterOf" | "holderOf" | "awaited">;
 }
 
 /** The part of a candidate that matters here. */
@@ -134,7 +134,7 @@ export class LocalClaims implements Claims {
       this.#host?.retry(file.name, now);
       // Requests that still wait have registered for the next try.
       if (file.heapIndex === -1) this.endAwaiting(file.name);
-    });
+    }, ({ name }) => this.#host?.waiterOf(name) ?? "");
     this.#isSole = sole;
     this.#calls = calls;
     this.#files = files;
@@ -691,7 +691,7 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
   get trouble(): string | undefined {
     const count = this.#files.countForbidden();
     if (count > 0) {
-      return `${count} lock files are closed to this user, or their directory is: distrilock doctor says what to chown or chmod`;
+      return `lock files (${count}) are closed to this user, or their directory is: distrilock doctor says what to chown or chmod`;
     }
     const { cannotMake } = this.#files;
     return cannotMake && `the last new name was refused, as its file could not be written: ${cannotMake}`;
@@ -798,6 +798,8 @@ export type Verdict = boolean | Fault;
 export interface ArbiterHost {
   /** The locks of others on the name may have changed. */
   retry(name: string, now: number): void;
+  /** Returns the account of the first one who waits for the name: its retries are in that one's turn. */
+  waiterOf(name: string): string;
   /** The claim on the name was lost. */
   lose(name: string, now: number): void;
   /** The answer to an admission that came `"later"`. */

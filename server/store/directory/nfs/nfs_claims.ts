@@ -25,7 +25,7 @@ import type { Fault } from "../../../../client/protocol/codes.ts";
 import type { Party, ValueBlock } from "../../../../client/protocol/messages.ts";
 import type { Mode } from "../../../../client/protocol/modes.ts";
 import type { Clock } from "../../../base/clock.ts";
-import { Heap, type Task, type Timed } from "../../../base/deadlines.ts";
+import { Deadlines, Heap, type Task, type Timed, type Timers } from "../../../base/deadlines.ts";
 import type { Log } from "../../../base/log.ts";
 import { Shares } from "../../../base/shares.ts";
 import type { Admission, Candidate } from "../../../lock/claims.ts";
@@ -83,6 +83,7 @@ export interface NfsClaimsOptions {
   readonly courier: Courier;
   readonly belief: Belief;
   readonly clock: Clock;
+  readonly timers: Timers;
   /** Returns the milliseconds since the start of the machine, including sleep. */
   readonly bootMs: () => number;
   /** Called when an answer has arrived: call {@link NfsClaims.tick} then. */
@@ -125,7 +126,7 @@ export class NfsClaims implements Arbiter {
   readonly #asked = new Set<Asked>();
   readonly #attempts = new Map<LockRequest, Attempt>();
   /** Claims that wait for locks of others. */
-  readonly #retries = new Heap<RemoteClaim>();
+  readonly #retries: Deadlines<RemoteClaim>;
   readonly #tasks = new Heap<Task>();
   /** Claims with a grant or a weaker mode since their last holder note. */
   #unnoted: RemoteClaim[] = [];
@@ -150,6 +151,12 @@ export class NfsClaims implements Arbiter {
   constructor(options: NfsClaimsOptions, host: ArbiterHost) {
     this.#options = options;
     this.#host = host;
+    this.#retries = new Deadlines(options.timers, (claim, now) => {
+      host.retry(claim.name, now);
+      // Its waiter asks for another name now, and comes back: the wait note stays, for the turns.
+      if (claim.attempts?.size && claim.admissions === 0) this.#retrySoon(claim, now);
+      this.#calmIfDone(claim);
+    }, ({ name }) => host.waiterOf(name));
     this.#lanes = new Lanes({ ...options, downMs: options.belief.believedMs });
     this.journals = new RemoteJournals(this.#lanes, (done) => {
       return this.#ask<LeftNames>(options.clock.now(), done, new Map());
@@ -168,7 +175,6 @@ export class NfsClaims implements Arbiter {
   get nextDueMs(): number {
     if (this.#lanes.hasAnswers) return 0;
     return Math.min(
-      this.#retries.nextMs(),
       this.#tasks.nextMs(),
       this.#roundDueMs,
       this.#endDueMs,
@@ -183,12 +189,6 @@ export class NfsClaims implements Arbiter {
     if (this.#lanes.check(now)) this.#giveUp(now);
     this.#keepBeliefs(now);
     this.#report(wasDown);
-    for (let claim = this.#retries.takeDue(now); claim; claim = this.#retries.takeDue(now)) {
-      this.#host.retry(claim.name, now);
-      // Its waiter asks for another name now, and comes back: the wait note stays, for the turns.
-      if (claim.attempts?.size && claim.admissions === 0) this.#retrySoon(claim, now);
-      this.#calmIfDone(claim);
-    }
     if (now >= this.#signDueMs && !this.#isSigning) this.#sign(now);
     for (let due = this.#tasks.takeDue(now); due; due = this.#tasks.takeDue(now)) due.run(now);
     if (now >= this.#notesDueMs) this.#writeHolderNotes(now);

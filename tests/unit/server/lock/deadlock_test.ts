@@ -521,3 +521,31 @@ Deno.test("[P-57] explain ends once it has a thousand holders and waiters", () =
   }
   equal(explained(bench, "n0").length, 5);
 });
+
+Deno.test("[P-33] compatible conversions before a new one count for no limit", () => {
+  const bench = new LockBench();
+  bench.open("a", "b", "c");
+  bench.acquire("a", 1, "EX");
+  bench.acquire("c", 1, "NL");
+  for (let id = 1; id <= 21_000; id++) bench.acquire("b", id, "NL");
+  for (let id = 1; id <= 21_000; id++) {
+    bench.convert("b", id, id < 21_000 ? "CR" : "CW", { request: 21_000 + id });
+  }
+  bench.acquire("a", 2, "EX");
+  bench.effects = [];
+  bench.convert("c", 1, "PR", { request: 2 });
+  deepEqual(bench.effects, []);
+});
+
+Deno.test("[P-86] a claim that is refused late begins no search from conversions that did not wait for it", () => {
+  const bench = new LockBench();
+  bench.open("ana", "eve");
+  bench.acquire("ana", 1, "PW");
+  for (let id = 1; id <= 300; id++) bench.acquire("eve", id, "NL");
+  for (let id = 1; id <= 300; id++) bench.convert("eve", id, "PW", { request: 300 + id });
+  bench.claims.answer = () => "later";
+  bench.acquire("eve", 601, "CR");
+  bench.acquire("eve", 602, "EX");
+  const looks = bench.countLooks(() => bench.admitted(bench.pendingOf("eve", 601)!, "outside"));
+  ok(looks < 300, `${looks} looks`);
+});

@@ -1,6 +1,7 @@
 import { deepEqual, equal, match } from "node:assert/strict";
 import { namesOfPaths } from "../../../../server/lock/paths.ts";
 import type { SessionId } from "../../../../server/store/store.ts";
+import { StoreBench } from "../../../support/store_bench.ts";
 import { DirectoryStage, FakeEtcdStage } from "../../../support/store_stage.ts";
 
 const STAGES = {
@@ -108,5 +109,31 @@ for (const [what, open] of Object.entries({ ...STAGES, "NFS": ON_NFS })) {
     equal(ends.length, 602);
     const early = ends.slice(0, 300).filter(({ session }) => session === ana);
     deepEqual(early.map((end) => "code" in end ? end.code : end.reason).sort(), ["TIMEOUT", "expired"]);
+  });
+}
+
+for (const over of ["local", "nfs"] as const) {
+  Deno.test(`[P-86] a name of another daemon is tried before most of another client's, and few in a turn (${over})`, () => {
+    using bench = new StoreBench();
+    const [here, there] = [bench.daemon({ over }), bench.daemon({ over })];
+    for (let id = 1; id <= 401; id++) there.grant(id, "EX", { name: `n${id}` });
+    for (let id = 1; id <= 400; id++) here.wait(id, "EX", { name: `n${id}`, session: "eve", account: "eve" });
+    bench.nowMs += 100;
+    // Without a turn, in which the others would be tried.
+    const ana = "ana" as SessionId;
+    here.store.openSession(ana, undefined, 0, { account: ana });
+    here.store.acquire(
+      { session: ana, request: 1, names: ["n401"], mode: "EX", waitMs: Infinity },
+      bench.nowMs,
+    );
+    while (here.courier?.work()) here.store.tick(bench.nowMs);
+    const tried: string[] = [];
+    here.store.retry = (name) => void tried.push(name);
+    bench.nowMs += 100;
+    for (let turn = 0; turn < 2; turn++) {
+      here.timers.run(bench.nowMs);
+      here.store.tick(bench.nowMs);
+    }
+    deepEqual([tried.includes("n401"), tried.length < 200], [true, true]);
   });
 }

@@ -226,7 +226,7 @@ Deno.test("a file that may not be opened is told of until it may", () => {
   Deno.writeTextFileSync(bench.path("x.lck"), "");
   daemon.calls.fail({ kind: "open", errno: ERRNO.EACCES, times: Infinity });
   match(refusalText(daemon, (daemon.refusal(1, "EX"), 1)), /^STORE_UNAVAILABLE: .*EACCES/);
-  match(daemon.store.trouble ?? "", /^1 lock files .*chown/);
+  match(daemon.store.trouble ?? "", /^lock files \(1\) .*chown/);
   daemon.calls.heal();
   equal(daemon.store.trouble, undefined);
   daemon.grant(2, "EX");
