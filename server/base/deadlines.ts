@@ -193,14 +193,15 @@ export class FairHeap<T extends Timed> extends Heap<T> {
  * ```
  */
 export class Timers extends Heap<Task> {
-  readonly #runningMs: () => number;
+  /** Returns the monotonic time, which goes on during a turn. */
+  readonly runningMs: () => number;
   /** When the present task should leave the rest of its work to a later turn. */
   #taskEndsMs = 0;
 
-  /** `runningMs` returns the monotonic time, which goes on during a turn. Default: work takes no time. */
+  /** By default work takes no time. */
   constructor(runningMs: () => number = () => 0) {
     super();
-    this.#runningMs = runningMs;
+    this.runningMs = runningMs;
   }
 
   /** Sets the only time at which a task runs; Infinity: never. */
@@ -216,14 +217,14 @@ export class Timers extends Heap<Task> {
     const due: Task[] = [];
     for (let task = this.takeDue(now); task; task = this.takeDue(now)) due.push(task);
     for (const task of due) {
-      this.#taskEndsMs = this.#runningMs() + WORK_MS;
+      this.#taskEndsMs = this.runningMs() + WORK_MS;
       task.run(now);
     }
   }
 
   /** Whether a turn that began at `now`, or its present task, should leave the rest to a later turn. */
   isLate(now: number): boolean {
-    return this.#runningMs() >= Math.max(now + WORK_MS, this.#taskEndsMs);
+    return this.runningMs() >= Math.max(now + WORK_MS, this.#taskEndsMs);
   }
 
   /** Whether it should do so even if it has taken only one step. */

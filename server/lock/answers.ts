@@ -160,7 +160,7 @@ export class Answers {
     const subject = whatCannot(waiter);
     if (steps === "too long") {
       const message =
-        `${subject}: more than ${SEARCHED_MAX} locks and waits are before it, too many to rule out a deadlock`;
+        `${subject}: too many locks and waits are before it to rule out a deadlock in ${SEARCHED_MAX} steps`;
       return this.#emit({ ...refused, code: "LIMIT", message });
     }
     const cycle = describeCycle(steps.slice(0, CYCLE_PARTIES_MAX), this.#epochMs());

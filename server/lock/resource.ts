@@ -8,7 +8,7 @@
  */
 import { type Mode, MODES } from "../../client/protocol/modes.ts";
 import { assert } from "../base/assert.ts";
-import type { Conversion, LockRequest, Place } from "./request.ts";
+import type { Conversion, Place } from "./request.ts";
 import { CONFLICTS, MODE_BIT } from "./mode.ts";
 import { PlaceList, WaitQueue } from "./queue.ts";
 
@@ -61,10 +61,10 @@ export class Resource {
     return this.queue?.size ?? 0;
   }
 
-  /** The lock of the first conversion, or else the first request of the queue. */
-  get firstWaiter(): LockRequest | undefined {
+  /** The account that searches here count for: that of the first conversion, or else the first waiter. */
+  get waitingAccount(): string {
     const [first] = this.conversions.size > 0 ? this.conversions : this.queue?.inOrder() ?? [];
-    return first?.request;
+    return first?.request.session.account ?? "";
   }
 
   /** The set of modes that block the queue: held ones, and the new ones of conversions. */

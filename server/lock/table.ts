@@ -110,6 +110,8 @@ const NOTHING: Refused = { modes: 0 };
 const MANY_NAMES = 256;
 /** When at least this many conversions, and waits for several names, are at a name, it is searched rarely. */
 const LONG_QUEUE = 64;
+/** A search that takes longer, in milliseconds, was not interrupted in time: it found nothing to grant. */
+const SLOW_SEARCH_MS = 5;
 
 /** The lock table. */
 export class LockTable {
@@ -128,6 +130,8 @@ export class LockTable {
   readonly #timers: Timers;
   /** Names that were searched in this turn, if their queue is long; true: to be searched after it. */
   readonly #searched = new Map<string, boolean>();
+  /** Until when the long queues of an account are not searched, since one has taken long. */
+  readonly #resting = new Map<string, number>();
   readonly #nextSearch: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#searchAgain(now) };
   /** Waits of continued sessions that may close a circle. */
   readonly #unchecked = new Set<LockRequest>();
@@ -859,26 +863,43 @@ export class LockTable {
     for (const each of touched) {
       touched.delete(each);
       const passed = each === resource ? refused : NOTHING;
-      if (passed === NOTHING && this.#isSearchedLater(each, now)) continue;
+      if ((passed === NOTHING || this.#rests(each)) && this.#isSearchedLater(each, now)) continue;
       if (each.conversions.size > 0) this.#promoteConversions(each, now, passed.modes);
-      if (each.queue?.size && !isSearchedInVain(each)) this.#promoteWaiters(each, { now, passed, touched });
+      if (each.queue?.size && !isSearchedInVain(each)) {
+        const startMs = hasLongQueue(each) ? this.#timers.runningMs() : undefined;
+        this.#promoteWaiters(each, { now, passed, touched });
+        if (startMs !== undefined) this.#restIfSlow(each, startMs, now);
+      }
       this.#claims.settle(each.name, union(each.claimedModes), now, isOneOfMany);
       this.#dropIfEmpty(each);
     }
   }
 
+  /** After a slow search, leaves as much time to others before the next one for that account [P-86]. */
+  #restIfSlow(resource: Resource, startMs: number, now: number): void {
+    const endMs = this.#timers.runningMs();
+    if (endMs - startMs <= SLOW_SEARCH_MS) return;
+    this.#resting.set(resource.waitingAccount, endMs + (endMs - startMs));
+    this.#timers.set(this.#nextSearch, now);
+  }
+
+  #rests(resource: Resource | undefined): boolean {
+    return this.#resting.size > 0 && !!resource && hasLongQueue(resource) &&
+      this.#resting.has(resource.waitingAccount);
+  }
+
   /**
-   * Whether the long queue of a name is searched after this turn, since it was searched in it already.
+   * Whether the long queue of a name is searched after this turn, since it was searched in it, or rests.
    * Thousands of locks or waits may end at once, and a search after each would stop the daemon for seconds.
    */
   #isSearchedLater(resource: Resource, now: number): boolean {
-    const { name, queue, waiting, conversions } = resource;
+    const { name, waiting, conversions } = resource;
     if (waiting + conversions.size > 0 && this.#isPromotedLater(resource, now)) return true;
-    if (conversions.size + (queue?.severalSize ?? 0) < LONG_QUEUE) return false;
-    const wasSearched = this.#searched.has(name);
-    this.#searched.set(name, wasSearched);
-    if (!wasSearched) this.#timers.set(this.#nextSearch, now);
-    return wasSearched;
+    if (!hasLongQueue(resource)) return false;
+    const isLater = this.#searched.has(name) || this.#rests(resource);
+    this.#searched.set(name, isLater);
+    this.#timers.set(this.#nextSearch, now);
+    return isLater;
   }
 
   /**
@@ -896,14 +917,23 @@ export class LockTable {
   }
 
   #searchAgain(now: number): void {
+    for (const [account, untilMs] of this.#resting) if (untilMs <= now) this.#resting.delete(account);
+    let resting = 0;
     for (const [name, isWanted] of [...this.#searched]) {
+      if (this.#rests(this.resources.get(name))) {
+        resting++;
+        continue;
+      }
       // The names that are left come first in the next turn.
       if (this.#timers.isLate(now)) break;
       this.#searched.delete(name);
       // Not NOTHING, with which it could be put off once more, and then come after the others.
       if (isWanted) this.#resettle({ name }, now, { modes: 0 });
     }
-    if (this.#searched.size > 0) this.#timers.set(this.#nextSearch, now);
+    this.#timers.set(
+      this.#nextSearch,
+      this.#searched.size > resting ? now : Math.min(...this.#resting.values()),
+    );
   }
 
   /** Grants the next waiters of a name. Names that must be processed again are added to `touched`. */
@@ -916,7 +946,9 @@ export class LockTable {
     const isKeptOut = (place: Place) => place.request.places.length > 1 && this.#claims.keptOut(place);
     const isFree = (place: Place) =>
       (place.resource === resource || place.resource.lets(place)) && !isKeptOut(place);
-    const ready = ({ request }: Place) => !tried.has(request) && hasEnough(request, isFree);
+    // One that is kept out here, but has enough other names, is found by the search of those.
+    const ready = (place: Place) =>
+      !tried.has(place.request) && isFree(place) && hasEnough(place.request, isFree);
     const touchOthers = (places: readonly Place[]) => {
       // A name that was processed already is added again at the end.
       for (const { resource: other } of places) {
@@ -1165,6 +1197,10 @@ function outsideText(holder: Party | undefined): string {
 
 function resourcesOfAll(requests: readonly LockRequest[]): Set<Resource> {
   return new Set(requests.flatMap(({ places }) => places.map(({ resource }) => resource)));
+}
+
+function hasLongQueue({ queue, conversions }: Resource): boolean {
+  return conversions.size + (queue?.severalSize ?? 0) >= LONG_QUEUE;
 }
 
 /**

@@ -24,10 +24,10 @@ export interface CycleStep {
   readonly blocker: Place;
 }
 
-/** A cycle; "too long": the search for one was given up after {@link SEARCHED_MAX} locks and waits. */
+/** A cycle; "too long": the search for one was given up after {@link SEARCHED_MAX} steps. */
 export type Cycle = readonly CycleStep[] | "too long";
 
-/** How many locks and waits are searched at most, so that no wait stops the daemon for long. */
+/** The most steps of a search, so that none stops the daemon for long. A lock takes one, a wait three. */
 export const SEARCHED_MAX = 20_000;
 /** The same for each wait of a queue that goes on after a restart, where only its place can close a cycle. */
 const SEARCHED_AGAIN_MAX = 1_000;
@@ -35,7 +35,7 @@ const SEARCHED_AGAIN_MAX = 1_000;
 type Actor = LockRequest | string;
 
 interface Search {
-  /** How many locks and waits are searched. */
+  /** How many steps it may take. */
   readonly most?: number;
   /** Whether a wait is about to end: it is left out. */
   readonly isOver?: ((waiter: Waiter) => boolean) | undefined;

@@ -123,7 +123,7 @@ export class DirectoryStore extends LockTable implements Store {
   ) {
     const arbiter = makeArbiter({
       retry: (name, now) => table.retry(name, now),
-      waiterOf: (name) => table.resources.get(name)?.firstWaiter?.session.account ?? "",
+      waiterOf: (name) => table.resources.get(name)?.waitingAccount ?? "",
       lose: (name, now) => table.lose(name, "store", now),
       admitted: (candidate, answer, now) => table.admitted(candidate, answer, now),
       beforeTelling: (request, tell) => table.#saved ? table.#saved.beforeTelling(request, tell) : tell(),

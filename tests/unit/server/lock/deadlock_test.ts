@@ -288,11 +288,11 @@ function refusedOf(most: number): Extract<Effect, { type: "refused" }> {
   return refused;
 }
 
-Deno.test("[P-33] a circle is looked for among 20,000 locks and waits, and a wait behind more is refused by LIMIT", () => {
+Deno.test("[P-33] a circle is looked for in 20,000 steps, and a wait that needs more is refused by LIMIT", () => {
   match(refusedOf(6_500).message, /in a circle of 6500$/);
   const { code, message, cycle } = refusedOf(20_000);
   deepEqual([code, cycle], ["LIMIT", undefined]);
-  match(message, /more than 20000 locks and waits are before it/);
+  match(message, /too many locks and waits are before it to rule out a deadlock in 20000 steps/);
 });
 
 Deno.test("[P-33] locks and waits that are not in the way do not count for that limit", () => {
