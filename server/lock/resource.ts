@@ -61,7 +61,7 @@ export class Resource {
     return this.queue?.size ?? 0;
   }
 
-  /** The account that searches here count for: that of the first conversion, or else the first waiter. */
+  /** The account of the first conversion, or else of the first waiter. */
   get waitingAccount(): string {
     const [first] = this.conversions.size > 0 ? this.conversions : this.queue?.inOrder() ?? [];
     return first?.request.session.account ?? "";

@@ -112,6 +112,8 @@ const MANY_NAMES = 256;
 const LONG_QUEUE = 64;
 /** A search that takes longer, in milliseconds, was not interrupted in time: it found nothing to grant. */
 const SLOW_SEARCH_MS = 5;
+/** The longest rest after it, in milliseconds: the whole daemon may have stood still during the search. */
+const REST_MS_MAX = 100;
 
 /** The lock table. */
 export class LockTable {
@@ -875,17 +877,17 @@ export class LockTable {
     }
   }
 
-  /** After a slow search, leaves as much time to others before the next one for that account [P-86]. */
-  #restIfSlow(resource: Resource, startMs: number, now: number): void {
+  /** After a slow search, leaves as much time to others before the next one for its main account [P-86]. */
+  #restIfSlow({ queue }: Resource, startMs: number, now: number): void {
     const endMs = this.#timers.runningMs();
-    if (endMs - startMs <= SLOW_SEARCH_MS) return;
-    this.#resting.set(resource.waitingAccount, endMs + (endMs - startMs));
+    if (!queue || endMs - startMs <= SLOW_SEARCH_MS) return;
+    this.#resting.set(queue.mainAccount, endMs + Math.min(endMs - startMs, REST_MS_MAX));
     this.#timers.set(this.#nextSearch, now);
   }
 
   #rests(resource: Resource | undefined): boolean {
-    return this.#resting.size > 0 && !!resource && hasLongQueue(resource) &&
-      this.#resting.has(resource.waitingAccount);
+    if (this.#resting.size === 0 || !resource?.queue?.size) return false;
+    return hasLongQueue(resource) && this.#resting.has(resource.queue.mainAccount);
   }
 
   /**

@@ -418,28 +418,29 @@ Deno.test("[P-86] a path lock does not look at thousands of waits beside it, but
   ok(bench.effects.some((effect) => effect.type === "granted" && effect.request === 3));
 });
 
-Deno.test("[P-86] after a slow search the long queues of that client rest as long, and those of others do not", () => {
+Deno.test("[P-86] after a slow search the long queues of its main client rest for 0.1 s at most, and no others", () => {
   const bench = new LockBench();
   for (const id of ["ana", "eve"]) {
     bench.table.openSession(id as SessionId, undefined, 0, { account: id });
     const names = [`${id}1`, `${id}2`];
     bench.acquire(id, 1, "EX", { name: `${id}1` });
+    if (id === "eve") bench.acquire("ana", 100, "EX", { names });
     for (let request = 2; request < 100; request++) bench.acquire(id, request, "EX", { names });
   }
   let runningMs = 0;
   bench.runningMs = () => runningMs;
-  bench.claims.keptOut = () => (runningMs = 50, false);
+  bench.claims.keptOut = () => (runningMs = 5_000, false);
   bench.table.retry("eve2", 0);
   const grantedAt = (now: number, work = () => {}) => {
     bench.effects = [];
     bench.timers.run(bench.now = now);
     work();
     bench.timers.run(now);
-    return bench.effects.filter(({ type }) => type === "granted").map(({ session }) => session);
+    return bench.effects.filter((effect) => effect.type === "granted").map(({ fenced }) => fenced[0].name);
   };
-  deepEqual(grantedAt(50, () => ["eve", "ana"].forEach((id) => bench.release(id, 1))), ["ana"]);
-  deepEqual([bench.timers.nextMs(), grantedAt(100)], [100, ["eve"]]);
-  grantedAt(101);
+  deepEqual(grantedAt(5_000, () => ["eve", "ana"].forEach((id) => bench.release(id, 1))), ["ana1"]);
+  deepEqual([bench.timers.nextMs(), grantedAt(5_100)], [5_100, ["eve1"]]);
+  grantedAt(5_101);
   deepEqual(bench.timers.nextMs(), Infinity);
   bench.check();
 });
