@@ -180,7 +180,7 @@ scene("lock says who is in the way, unless it is to be quiet", async ({ a, clien
   await using first = startCommand(a.url, ["lock", "deploy", "site", "--reason", "release7", "--", "true"]);
   await eventually("it waits", async () => (await client.who("deploy")).waitingCount === 1);
   await using behind = startCommand(a.url, ["lock", "deploy", "--", "true"]);
-  await eventually("it is told", () => behind.errors !== "");
+  await eventually("both are told", () => behind.errors !== "" && first.errors !== "");
   match(
     behind.errors,
     /^distrilock: waiting for deploy, behind .*, which has waited for \ds \(release7\)\n$/,

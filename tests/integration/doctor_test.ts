@@ -238,7 +238,7 @@ Deno.test("root finds the files that are closed to the group for which it has ma
   Deno.chmodSync(path, 0o2770);
   await (await startDaemon(path))[Symbol.asyncDispose]();
   Deno.writeTextFileSync(`${path}/old.lck`, "", { mode: 0o600 });
-  match((await mend(path, "owners")).text, /^1 files .* old\.lck/);
+  match((await mend(path, "owners")).text, /^files .* old\.lck \(1 in all\)/);
   deepEqual(await troublesOfNobody(path), []);
 });
 
@@ -277,7 +277,7 @@ Deno.test("a folder for ended runs that belongs to root is found", async () => {
   Deno.chownSync(path, NOBODY, NOBODY);
   await (await startDaemon(path))[Symbol.asyncDispose]();
   Deno.chownSync(`${path}/.distrilock/ended`, 0, 0);
-  match((await mend(path, "owners")).text, /^1 files .* \.distrilock\/ended/);
+  match((await mend(path, "owners")).text, /^files .* \.distrilock\/ended \(1 in all\)/);
   deepEqual(await troublesOfNobody(path), []);
 });
 

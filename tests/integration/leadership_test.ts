@@ -210,6 +210,8 @@ Deno.test("distrilock lead runs the command on one host at a time, and again aft
   await client.break("scheduler", { token: holder!.token!, reason: "a test" });
   await eventually("the second leader", () => starts(second) === 1);
   await eventually("the end of the command", () => first.output.endsWith("end\n"));
+  // The command is ended without waiting for the message.
+  await eventually("the message", () => first.errors.includes("ending the command"));
   match(first.errors, /an administrator broke it: a test, ending the command/);
   second.kill("SIGTERM");
   equal((await within("the end of the second", second.status)).code, 0);
