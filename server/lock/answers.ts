@@ -138,6 +138,16 @@ export class Answers {
     this.#notGranted(waiter, { code, fault, blockedBy });
   }
 
+  /** Refuses a request at its deadline. A try has one only while the store decides: its name may be free. */
+  timeIsOver(waiter: Waiter, waitMs: number): void {
+    if (waitMs > 0) return this.blocked(waiter, "TIMEOUT");
+    const why = this.#world.available
+      ? "has not decided in time; it is slow, or many requests came first"
+      : "does not answer";
+    const message = `${whatCannot(waiter)}: the store ${why}`;
+    this.refused(requestOf(waiter).session.id, waiter.id, { code: "STORE_UNAVAILABLE", message });
+  }
+
   /** Refuses a wait whose time ran out while it had no daemon. Who was in its way then is not known. */
   overdue(request: LockRequest): void {
     this.#notGranted(request, { code: "TIMEOUT", fault: NOT_IN_TIME, blockedBy: [] });

@@ -65,6 +65,11 @@ export class Place {
     return this.request.graceMs;
   }
 
+  /** Whether it does not wait. */
+  get isTry(): boolean {
+    return this.request.wanted.waitMs === 0;
+  }
+
   /** Whether its claim was granted or requested: then it is in the list of holders. */
   get reserved(): boolean {
     return this.asked || this.token > 0;
@@ -184,6 +189,11 @@ export class Conversion implements Timed {
   /** How long its session outlives its connection, in milliseconds. */
   get graceMs(): number {
     return this.place.graceMs;
+  }
+
+  /** Whether it does not wait. */
+  get isTry(): boolean {
+    return this.waitMs === 0;
   }
 }
 

@@ -814,12 +814,12 @@ export class LockTable {
   /** Handles the deadline of a wait or of a lock. */
   #expire(due: Waiter, now: number): void {
     if (due instanceof Conversion) {
-      this.#answers.blocked(due, due.waitMs === 0 ? "BUSY" : "TIMEOUT");
+      this.#answers.timeIsOver(due, due.waitMs);
       this.#giveUpConversion(due);
       this.#resettle(due.resource, now);
     } else if (due.state === "held") this.#expireLock(due, now);
     else {
-      this.#answers.blocked(due, due.wanted.waitMs === 0 ? "BUSY" : "TIMEOUT");
+      this.#answers.timeIsOver(due, due.wanted.waitMs);
       this.#answers.gaveUp(due);
       this.#end(due, "died");
       for (const { resource } of due.places) this.#resettle(resource, now);

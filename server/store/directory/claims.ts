@@ -92,6 +92,7 @@ type Wanted = Pick<Candidate, "mode" | "graceMs"> & {
   readonly request?: { readonly wanted: { readonly yieldNotice?: boolean | undefined } };
   /** It has waited for other names, so it is no newcomer at this one. */
   readonly competes?: boolean;
+  readonly isTry?: boolean;
 };
 
 /** A lock that may go on, with its fencing token. */
@@ -142,6 +143,7 @@ export class LocalClaims implements Claims {
     this.#values = new ValueBlocks(calls);
     this.#notes = new WaitNotes(calls, clock, turns);
     this.#marks = new GraceMarks(calls, clock, ledger);
+    files.beforeClosing = (file) => this.#marks.wipeBeforeClosing(file);
   }
 
   get available(): boolean {
@@ -189,7 +191,9 @@ export class LocalClaims implements Claims {
       if (error instanceof LedgerBusyError) {
         // Another daemon is in a transaction: treat that like a lock that it holds.
         if (!covered) file.move(before);
-        return "outside";
+        return wanted.isTry && error.isLasting
+          ? { code: "STORE_UNAVAILABLE", message: error.message }
+          : "outside";
       }
       if (error instanceof TokenError || error instanceof LedgerError) {
         return this.#fail(file, before, error.message);
@@ -751,7 +755,7 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
 
   /** Closes idle files in steps: each takes some microseconds, most of them in the file system. */
   #closeIdle(now: number): void {
-    const hasMore = this.#files.tidy(now - IDLE_FILE_MS, CLOSED_AT_ONCE);
+    const hasMore = this.#files.tidy(now, IDLE_FILE_MS, CLOSED_AT_ONCE);
     this.#options.timers.set(this.#closeTask, hasMore ? now + CLOSED_EVERY_MS : Infinity);
   }
 

@@ -188,6 +188,18 @@ export class GraceMarks {
   }
 
   /**
+   * Wipes the expired marks from an idle file. Otherwise their expiry would be forgotten with it: a client
+   * that tries once in a while would find them as if for the first time, again and again.
+   */
+  wipeBeforeClosing(file: LockFile): void {
+    // Under a claim, so that a file server refuses a write that comes after the lease.
+    if (!file.marks.knowsDead || file.fd < 0 || file.move("CR") < 0) return;
+    const head = new Uint8Array(HEAD_BYTES);
+    const over = this.#calls.read(file.fd, head, 0) < 0 ? [] : file.marks.over(head, this.#clock.now());
+    if (over.length > 0) this.#wipe(file, head, over);
+  }
+
+  /**
    * Wipes the marks that count for nothing from a file that no daemon uses, and begins to count the graces of
    * the others. Not where a journal says that clients may come back: an HTTP lock goes on whenever its key is
    * used, unless another client has asked for the name.

@@ -247,6 +247,21 @@ interface DeadSession {
   highestId: number;
 }
 
+type IsProven = (saved: SavedSession, id: string) => boolean;
+type Proceed = (taken: ReadonlyMap<string, TakenSession>) => boolean;
+
+/**
+ * Returns the journal from which a session is continued. Two have it if a daemon died while it took it over:
+ * its own copy may not be whole. Or a Terraform job has sent its LOCK to two daemons, and waits at the second
+ * for itself.
+ */
+function bestCopy(journals: readonly DeadJournal[], id: string): DeadJournal | undefined {
+  const all = ({ sessions }: DeadJournal) => [...sessions.get(id)?.requests.values() ?? []];
+  const held = (journal: DeadJournal) => all(journal).filter(({ places }) => places[0]?.token !== 0);
+  return journals.filter(({ sessions }) => sessions.has(id))
+    .sort((one, other) => all(other).length - all(one).length || held(other).length - held(one).length)[0];
+}
+
 type SavedPlace = SavedRequest["places"][number];
 
 /** A lock in a journal, with the ids of its session and its own. */
@@ -657,7 +672,7 @@ export class Journals implements SessionJournals {
   #noteDeath(journal: DeadJournal): void {
     const { run, deadMs } = journal;
     if (!run || run.deadMs !== undefined || this.#run.isLate || this.#run.slot < 0) return;
-    this.#whileTaking(journal, (write) => write({ ...run, deadMs }));
+    this.#whileTaking(journal, (write) => write([{ ...run, deadMs }]));
   }
 
   /** Opens a journal, if its daemon has ended. */
@@ -777,7 +792,7 @@ export class Journals implements SessionJournals {
         );
         for (const [place, found] of meant) {
           const entry = moved({ ...found.saved, brokenWhy: why }, -journal.setMs);
-          isWritten &&= write([found.id, found.lock, entry]);
+          isWritten &&= write([[found.id, found.lock, entry]]);
           broken.push(partyAt(place, found));
         }
       });
@@ -792,27 +807,39 @@ export class Journals implements SessionJournals {
     isProven: (saved: SavedSession) => boolean,
     proceed: (taken: TakenSession | Fault | undefined) => boolean,
   ): void {
-    const all = ({ sessions }: DeadJournal) => [...sessions.get(session)?.requests.values() ?? []];
-    const held = (journal: DeadJournal) => all(journal).filter(({ places }) => places[0]?.token !== 0);
-    const having = this.#all()?.filter(({ sessions }) => sessions.has(session));
-    if (!having) {
-      const message = "Cannot resume the session: the journals of other daemons cannot be read now";
-      return void proceed({ code: "STORE_UNAVAILABLE", message });
-    }
-    // There are two if a daemon died while it took the session over. Its own copy may not be whole.
-    // Or a Terraform job has sent its LOCK to two daemons, and waits at the second for itself.
-    const [journal, ...copies] = having.sort((one, other) =>
-      all(other).length - all(one).length || held(other).length - held(one).length
-    );
     let isFound = false;
-    const isTaken = journal && this.#takeFrom(journal, session, isProven, (taken) => {
+    const faults = this.takeAll([session], isProven, (taken) => {
       isFound = true;
-      return proceed(taken);
+      return proceed(taken.get(session));
     });
-    if (!isFound) proceed(undefined);
-    for (const copy of isTaken ? copies : []) {
-      this.#takeFrom(copy, session, () => true, () => true, ENDING_MS_MAX);
+    if (!isFound) proceed(faults.get(session));
+  }
+
+  /**
+   * Does as {@link take} for many sessions, with the file calls of one. Calls `proceed` once for each journal
+   * that has some of them. Returns the faults of those that cannot be taken now.
+   */
+  takeAll(ids: readonly string[], isProven: IsProven, proceed: Proceed): Map<string, Fault> {
+    const journals = this.#all();
+    const faults = new Map<string, Fault>();
+    const refuse = (refused: readonly string[], why: string) => {
+      const fault: Fault = { code: "STORE_UNAVAILABLE", message: `Cannot resume the session: ${why}` };
+      for (const id of refused) faults.set(id, fault);
+      return faults;
+    };
+    if (!journals) return refuse(ids, "the journals of other daemons cannot be read now");
+    for (const [journal, its] of Map.groupBy(ids, (id) => bestCopy(journals, id))) {
+      const taken = journal ? this.#takeFrom(journal, its, isProven, proceed) : [];
+      if (typeof taken === "string") {
+        refuse(its, taken);
+        continue;
+      }
+      const copies = journals.filter((other) =>
+        other !== journal && taken.some((id) => other.sessions.has(id))
+      );
+      for (const copy of copies) this.#takeFrom(copy, taken, () => true, () => true, ENDING_MS_MAX);
     }
+    return faults;
   }
 
   left(done: (left: LeftNames) => void): void {
@@ -861,38 +888,38 @@ export class Journals implements SessionJournals {
     this.#all();
   }
 
+  /** Returns the sessions that were taken, or why none can be now. */
   #takeFrom(
     journal: DeadJournal,
-    id: string,
-    isProven: (saved: SavedSession) => boolean,
-    proceed: (taken: TakenSession | Fault) => boolean,
+    ids: readonly string[],
+    isProven: IsProven,
+    proceed: Proceed,
     waitMs?: number,
-  ): boolean {
-    let isTaken = false;
+  ): string[] | string {
+    let result: string[] | string = [];
     const isRead = this.#whileTaking(journal, (write, size) => {
-      const session = journal.sessions.get(id);
-      if (!session || !isProven(session.saved)) return;
       const { run = -1, generation = 0 } = journal.run ?? {};
       const mayLackRenewals = this.#run.isLate && !journal.run?.isClosed;
       const deadWallMs = this.#epochMs + Math.ceil(journal.deadMs);
-      const requests = mayLackRenewals ? renewedAt(session.requests, deadWallMs) : session.requests;
-      const taken = { ...session, requests, run, generations: Math.max(1, this.#generation - generation) };
-      // Else it might be in no journal afterwards, or in both.
-      const hasRoom = this.#reserve(this.#fd, this.#bytes, entriesOf(id, taken)) &&
-        this.#reserve(journal.fd, size, [[id, null]]);
-      if (!hasRoom) {
-        const message = "Cannot resume the session: there is no room to write down its locks here";
-        return void proceed({ code: "STORE_UNAVAILABLE", message });
+      const taken = new Map<string, TakenSession>();
+      for (const id of ids) {
+        const session = journal.sessions.get(id);
+        if (!session || !isProven(session.saved, id)) continue;
+        const requests = mayLackRenewals ? renewedAt(session.requests, deadWallMs) : session.requests;
+        taken.set(id, { ...session, requests, run, generations: Math.max(1, this.#generation - generation) });
       }
-      if (!proceed(taken)) return;
-      write([id, null]);
-      isTaken = true;
+      if (taken.size === 0) return;
+      const entries = [...taken].flatMap(([id, session]) => entriesOf(id, session));
+      const ends = [...taken.keys()].map((id): Entry => [id, null]);
+      // Else they might be in no journal afterwards, or in both.
+      if (!this.#reserve(this.#fd, this.#bytes, entries) || !this.#reserve(journal.fd, size, ends)) {
+        result = "there is no room to write down its locks here";
+      } else if (proceed(taken)) {
+        write(ends);
+        result = [...taken.keys()];
+      }
     }, waitMs);
-    if (!isRead) {
-      const message = "Cannot resume the session: another daemon continues others of its daemon, try again";
-      proceed({ code: "STORE_UNAVAILABLE", message });
-    }
-    return isTaken;
+    return isRead ? result : "another daemon continues others of its daemon, try again";
   }
 
   /** Makes room for changes at the end of a journal, which are not written yet. Returns whether there is. */
@@ -903,12 +930,12 @@ export class Journals implements SessionJournals {
   }
 
   /**
-   * Does work on a journal that only one daemon at a time may do: `write` adds an entry, and returns whether
+   * Does work on a journal that only one daemon at a time may do: `write` adds entries, and returns whether
    * there was room. Returns false when another daemon works on it for too long, or it cannot be read.
    */
   #whileTaking(
     journal: DeadJournal,
-    work: (write: (entry: Entry | Run) => boolean, size: number) => void,
+    work: (write: (entries: readonly (Entry | Run)[]) => boolean, size: number) => void,
     waitMs = TAKING_MS,
   ): boolean {
     const { fd } = journal;
@@ -920,12 +947,12 @@ export class Journals implements SessionJournals {
     try {
       if (!this.#read(journal)) return false;
       let { size } = this.#status;
-      work((entry) => {
+      work((entries) => {
         // After an empty line, since the last one may not have been written whole.
-        const line = new TextEncoder().encode(`\n${JSON.stringify(entry)}\n`);
-        const written = this.#calls.write(fd, line, size);
+        const lines = new TextEncoder().encode(`\n${entries.map((one) => JSON.stringify(one)).join("\n")}\n`);
+        const written = this.#calls.write(fd, lines, size);
         size += Math.max(0, written);
-        return written === line.length;
+        return written === lines.length;
       }, size);
       return true;
     } finally {

@@ -48,6 +48,8 @@ export const TOKEN_MAX = Number.MAX_SAFE_INTEGER - 4 * LIMIT_STEP;
  * meanwhile.
  */
 const TRANSACTION_MS_MAX = 20;
+/** After so many milliseconds that daemon counts as stopped, and is waited for only once in that time. */
+const LASTING_MS = 1_000;
 /**
  * Longest wait of a starting daemon for others that start, in milliseconds: each of them may need an fsync.
  */
@@ -104,7 +106,7 @@ export class Ledger {
   /** A transaction could not be unlocked: all daemons of the directory wait for this one. */
   #isStuck = false;
   /** The last transaction has waited in vain: another daemon may have stopped within its own. */
-  #wasBusy = false;
+  #busy: { readonly sinceMs: number; readonly isLasting: boolean } | undefined;
   /** The path does not lead to this file any more, so others may have created another one. */
   #isGone = false;
 
@@ -283,9 +285,7 @@ export class Ledger {
 
   #transaction<T>(change: (top: number) => T): T {
     try {
-      const waitMs = this.#wasBusy ? TRANSACTION_MS_MAX : this.#patienceMs ?? TRANSACTION_MS_MAX;
-      this.#wasBusy = !tryFor(waitMs, () => this.#tryLock(LOCK_WRITE, TRANSACTION_BYTE));
-      if (this.#wasBusy) throw new LedgerBusyError();
+      this.#lockTransaction();
       if (this.#isGone || this.#calls.links(this.#fd) < 1) {
         throw new LedgerError(
           `Cannot use ${this.#path}: it was deleted or moved while the daemon ran; restart all daemons of the directory`,
@@ -297,6 +297,19 @@ export class Ledger {
     } finally {
       this.#unlock();
     }
+  }
+
+  #lockTransaction(): void {
+    const lock = () => this.#tryLock(LOCK_WRITE, TRANSACTION_BYTE);
+    const busy = this.#busy;
+    const now = this.#wallMs();
+    const isNewSecond = !busy || Math.abs(now - busy.sinceMs) >= LASTING_MS;
+    // Each waiting name comes here again and again: together they would block this daemon all the time.
+    const waits = isNewSecond || !busy.isLasting;
+    const waitMs = busy ? TRANSACTION_MS_MAX : this.#patienceMs ?? TRANSACTION_MS_MAX;
+    if (waits ? tryFor(waitMs, lock) : lock()) return this.#busy = undefined;
+    this.#busy = isNewSecond ? { sinceMs: now, isLasting: busy !== undefined } : busy;
+    throw new LedgerBusyError(this.#path, this.#busy.isLasting);
   }
 
   #raise(top: number): void {
@@ -407,6 +420,10 @@ export class LedgerError extends Error {
 /** Another daemon's transaction takes longer than usual: try again soon. */
 export class LedgerBusyError extends Error {
   override readonly name = "LedgerBusyError";
+
+  constructor(path: string, readonly isLasting: boolean) {
+    super(`Cannot get a token: another daemon keeps ${path} locked; it may be paused or cut off`);
+  }
 }
 
 /** The directory cannot be shared in the configured way; the message says why, and what to change. */

@@ -30,7 +30,7 @@ import type { Timed } from "../../base/deadlines.ts";
 import type { FileRecord } from "./tokens.ts";
 import { covers } from "../../lock/mode.ts";
 import { FileMarks, hasMarks } from "./grace_marks.ts";
-import { hasValue, HEAD_BYTES, LINE_BYTES, readNumber, readOrigin, slotAt } from "./record.ts";
+import { hasValue, HEAD_BYTES, readNumber, readOrigin } from "./record.ts";
 
 /** Options of {@link LockFiles}. */
 export interface LockFilesOptions {
@@ -54,7 +54,6 @@ const EVICTED_AT_ONCE = 32;
 const OPEN_TRIES = 100;
 /** Number of files that are remembered because they cannot be opened. */
 const FORBIDDEN_MAX = 100;
-const NO_LINE = new Uint8Array(LINE_BYTES);
 
 /** The open lock files, by lock name. */
 export class LockFiles {
@@ -65,6 +64,8 @@ export class LockFiles {
   #unneeded: { readonly file: LockFile; readonly idleMs: number }[] = [];
   /** Why the last new file could not be created or written; undefined: it could. Has no lock's name. */
   cannotMake: string | undefined;
+  /** Called with each idle file that leaves the cache. */
+  beforeClosing: (file: LockFile) => void = () => {};
   /** Paths of files that this user could not open. */
   readonly #forbidden = new Set<string>();
 
@@ -229,20 +230,23 @@ export class LockFiles {
   }
 
   /**
-   * Closes files that have been idle since before `sinceMs`, and the longest idle ones above the limit: at
+   * Closes files that have been idle for more than `forMs`, and the longest idle ones above the limit: at
    * most `most` at once. Returns whether more are to be closed.
    */
-  tidy(sinceMs: number, most = Infinity): boolean {
+  tidy(now: number, forMs: number, most = Infinity): boolean {
     if (this.#unneeded.length === 0) {
       const { idleFilesMax } = this.#options;
-      const idle = [...this.#files.values()].filter((file) => file.idle).sort((a, b) => b.idleMs - a.idleMs);
-      this.#unneeded = idle.filter((file, index) => file.idleMs < sinceMs || index >= idleFilesMax)
+      // One in which a grace is being counted stays open: the count would begin anew.
+      const idle = [...this.#files.values()].filter((file) => file.idle && file.idleMs <= now).sort((a, b) =>
+        b.idleMs - a.idleMs
+      );
+      this.#unneeded = idle.filter((file, index) => file.idleMs < now - forMs || index >= idleFilesMax)
         .map((file) => ({ file, idleMs: file.idleMs }));
     }
     for (const { file, idleMs } of this.#unneeded.splice(-most)) {
       // It may have been used, or closed, since it was listed.
       if (!file.idle || file.idleMs !== idleMs || this.#files.get(file.name) !== file) continue;
-      this.#wipeOver(file, sinceMs);
+      this.beforeClosing(file);
       this.#close(file);
     }
     return this.#unneeded.length > 0;
@@ -293,12 +297,17 @@ export class LockFiles {
   /** Closes the first idle files that it finds, at most `most`, but not `needed`. Returns their number. */
   #evict(most: number, needed?: LockFile): number {
     let closed = 0;
-    for (const file of this.#files.values()) {
-      if (closed === most) break;
-      // A file without a descriptor frees nothing.
-      if (!file.idle || file.fd < 0 || file === needed) continue;
-      this.#close(file);
-      closed++;
+    // Those in which a grace may be counted go only if there is no other.
+    for (const knowsDead of [false, true]) {
+      for (const file of this.#files.values()) {
+        if (closed === most) break;
+        // A file without a descriptor frees nothing.
+        if (!file.idle || file.fd < 0 || file === needed || file.marks.knowsDead !== knowsDead) continue;
+        this.beforeClosing(file);
+        this.#close(file);
+        closed++;
+      }
+      if (closed > 0) break;
     }
     return closed;
   }
@@ -310,19 +319,6 @@ export class LockFiles {
     this.#options.calls.close(file.fd);
     // The file may still be listed for a holder note, and its descriptor may soon be another file.
     file.fd = -1;
-  }
-
-  /**
-   * Wipes the marks of dead daemons that had expired by `now`. Otherwise their expiry would be forgotten with
-   * the file. A client that tries once in a while would then find them as if for the first time, again and
-   * again.
-   */
-  #wipeOver(file: LockFile, now: number): void {
-    const { calls } = this.#options;
-    if (!file.marks.knowsDead || file.fd < 0 || file.move("EX") < 0) return;
-    const head = this.#head.fill(0);
-    if (calls.read(file.fd, head, 0) < 0) return;
-    for (const slot of file.marks.over(head, now)) calls.write(file.fd, NO_LINE, slotAt(slot));
   }
 
   /** Removes a file if this daemon may, and no other one uses it. */

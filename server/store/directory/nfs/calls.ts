@@ -21,7 +21,8 @@ import { fnv1a } from "../record.ts";
 export type Operation =
   /**
    * Strengthen the claim to `union` if needed, and return a token for a grant in `mode`. `tells`: if others
-   * block it, name one of them. `competes`: do not let other waiting daemons go first.
+   * block it, name one of them. `competes`: do not let other waiting daemons go first. `isTry`: it does not
+   * wait.
    */
   | {
     readonly op: "admit";
@@ -31,6 +32,7 @@ export type Operation =
     readonly graceMs: number;
     readonly tells: boolean;
     readonly competes?: boolean;
+    readonly isTry?: boolean;
   }
   /** Continue a lock of a dead daemon, if a grace mark of one of `runs` has kept it. */
   | {
@@ -75,8 +77,8 @@ export type Operation =
     /** Sessions that `find` has taken, and that are in the lock table now: `entries` say what they have. */
     readonly continued?: readonly string[];
   }
-  /** Find a session that a dead daemon had; `isTaken`: it is this daemon's from then on. */
-  | { readonly op: "find"; readonly session: string; readonly isTaken: boolean }
+  /** Find sessions that dead daemons had; `isTaken`: they are this daemon's from then on. */
+  | { readonly op: "find"; readonly sessions: readonly string[]; readonly isTaken: boolean }
   /** Read the locks of dead daemons to which clients may come back. */
   | { readonly op: "left" }
   /** Delete the journals to which no client can come back. */
@@ -107,7 +109,7 @@ export type Answer =
   | { readonly type: "signed"; readonly peers: readonly string[]; readonly dropped?: number }
   /** The journal was written; `isLong`: it is time to replace it. */
   | { readonly type: "saved"; readonly isLong: boolean }
-  | { readonly type: "found"; readonly session: TakenSession | undefined }
+  | { readonly type: "found"; readonly sessions: ReadonlyMap<string, TakenSession | Fault> }
   | { readonly type: "left"; readonly left: LeftNames }
   | { readonly type: "done" };
 

@@ -97,7 +97,7 @@ export class ClaimHost {
     if (now >= this.#tidyDueMs) {
       this.#tidyDueMs = now + TIDY_INTERVAL_MS;
       this.#claims.wipeOldNotes(now);
-      this.#files.tidy(now - IDLE_FILE_MS);
+      this.#files.tidy(now, IDLE_FILE_MS);
       this.#ledger.tidy();
     }
     return answer;
@@ -155,10 +155,10 @@ export class ClaimHost {
     const file = this.#files.get(name);
     switch (operation.op) {
       case "admit": {
-        const { mode, union, graceMs, competes = false } = operation;
+        const { mode, union, graceMs, competes = false, isTry = false } = operation;
         return this.#admitted(
           name,
-          this.#claims.admit({ resource: { name }, mode, graceMs, competes }, union, now),
+          this.#claims.admit({ resource: { name }, mode, graceMs, competes, isTry }, union, now),
           operation,
         );
       }
@@ -252,24 +252,29 @@ export class ClaimHost {
     }
   }
 
-  #find({ session: id, isTaken }: Extract<Operation, { op: "find" }>): Answer {
-    let session: TakenSession | undefined;
-    let refusal: Fault | undefined;
-    this.#journals.take(id, (saved) => {
-      session = { saved, run: 0, generations: 0, requests: new Map(), highestId: 0 };
+  #find({ sessions, isTaken }: Extract<Operation, { op: "find" }>): Answer {
+    const found = new Map<string, TakenSession | Fault>();
+    const faults = this.#journals.takeAll(sessions, (saved, id) => {
+      if (!isTaken) found.set(id, { saved, run: 0, generations: 0, requests: new Map(), highestId: 0 });
       return isTaken;
     }, (taken) => {
-      if (taken && "code" in taken) refusal = taken;
-      if (!taken || "code" in taken) return true;
-      const saved = { ...taken.saved, earlierRuns: [taken.run, ...taken.saved.earlierRuns ?? []] };
-      const entries = entriesOf(id, { ...taken, saved });
-      const answer = this.#save({ op: "save", isWhole: false, entries });
-      if (answer.type === "refused") refusal = answer.refusal;
-      else this.#taken.set(id, entries);
-      session = taken;
+      const copies = [...taken].map(([id, session]) => {
+        const saved = { ...session.saved, earlierRuns: [session.run, ...session.saved.earlierRuns ?? []] };
+        return { id, session, entries: entriesOf(id, { ...session, saved }) };
+      });
+      const answer = this.#save({
+        op: "save",
+        isWhole: false,
+        entries: copies.flatMap((one) => one.entries),
+      });
+      const refusal = answer.type === "refused" ? answer.refusal : undefined;
+      for (const { id, session, entries } of copies) {
+        found.set(id, refusal ?? session);
+        if (!refusal) this.#taken.set(id, entries);
+      }
       return !refusal;
     });
-    return refusal ? { type: "refused", refusal } : { type: "found", session };
+    return { type: "found", sessions: new Map([...found, ...faults]) };
   }
 
   #left(): Answer {

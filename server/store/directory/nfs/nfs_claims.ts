@@ -195,7 +195,7 @@ export class NfsClaims implements Arbiter {
   }
 
   admit(candidate: Candidate, union: Mode, now: number): Admission {
-    const { resource: { name }, mode, request } = candidate;
+    const { resource: { name }, mode, request, isTry } = candidate;
     const { session, wanted } = request;
     // The mark is not written anew at a renewal, so it has the longest grace from the start.
     const graceMs = Math.max(candidate.graceMs, session.graceMs);
@@ -230,7 +230,7 @@ export class NfsClaims implements Arbiter {
       this.#calmIfDone(claim);
       this.#forgetIfIdle(claim);
     };
-    this.#send(claim, { op: "admit", name, mode, union, graceMs, tells, competes }, (answer) => {
+    this.#send(claim, { op: "admit", name, mode, union, graceMs, tells, competes, isTry }, (answer) => {
       const isGranted = this.#asked.has(asked) && typeof this.#judge(asked, answer) === "number";
       // Now, and only now: while the journal is written the claim may be lost, or get a newer value.
       if (isGranted && answer.type === "granted") this.#believe(claim, answer, session);
@@ -278,7 +278,9 @@ export class NfsClaims implements Arbiter {
       claim.outside = { mode: null, holder: answer.holder };
     }
     if (answer.type !== "granted" || claim.epoch !== epoch) return "outside";
-    return this.#lasts(candidate, answer.provenMs) ? answer.token : UNANSWERED;
+    if (this.#lasts(candidate, answer.provenMs)) return answer.token;
+    // The server answers again: whoever may wait asks anew.
+    return candidate.isTry ? UNANSWERED : "outside";
   }
 
   #believe(claim: RemoteClaim, answer: Extract<Answer, { type: "granted" }>, holder: Asker): void {
@@ -692,6 +694,19 @@ export class NfsClaims implements Arbiter {
 /** Most unanswered searches for sessions: those of clients that have left stay queued until their turn. */
 export const SEARCHES_MAX = 10_000;
 
+interface Search {
+  readonly session: string;
+  readonly asker: Asker | undefined;
+  readonly found: (session: TakenSession | Fault | undefined) => void;
+}
+
+/** The searches that are sent together when the last ones are answered. */
+interface Searches {
+  readonly isTaken: boolean;
+  isSent: boolean;
+  readonly next: Search[];
+}
+
 type LeftAnswered = (left: LeftNames, now: number) => void;
 
 /** The journals of a directory on NFS. They are written a little later than the answers of the daemon. */
@@ -710,6 +725,8 @@ class RemoteJournals implements SessionJournals {
   readonly #lists = new Set<LeftAnswered>();
   #isListing = false;
   readonly #searches = new Shares("the limit for searches in journals", SEARCHES_MAX);
+  readonly #toFind: Searches = { isTaken: false, isSent: false, next: [] };
+  readonly #toTake: Searches = { isTaken: true, isSent: false, next: [] };
   /** Who waits for the changes that were sent, and who for those that are sent next. */
   #afterSent: (() => void)[] = [];
   readonly #afterNext: (() => void)[] = [];
@@ -794,12 +811,10 @@ class RemoteJournals implements SessionJournals {
     proceed: (taken: TakenSession | Fault | undefined) => boolean,
     asker?: Asker,
   ): void {
-    const find = (isTaken: boolean, found: (session: TakenSession | Fault | undefined) => void) => {
-      this.#lanes.send(COMMON_LANE, { op: "find", session, isTaken }, (answer) => {
-        if (answer.type !== "refused") return found(answer.type === "found" ? answer.session : undefined);
-        this.check();
-        found(answer.refusal);
-      }, asker && { ...asker, isUrgent: true });
+    const find = (isTaken: boolean, found: Search["found"]) => {
+      const batch = isTaken ? this.#toTake : this.#toFind;
+      batch.next.push({ session, asker, found });
+      if (!batch.isSent) this.#search(batch);
     };
     const { account = "" } = asker ?? {};
     const refusal = this.#searches.refusal(account);
@@ -816,6 +831,27 @@ class RemoteJournals implements SessionJournals {
       else if (isProven(found.saved)) find(true, proceed);
       else proceed(undefined);
     });
+  }
+
+  /**
+   * Searches once for all who have asked so far. After a restart all clients come at once: if they were
+   * served one by one, most would ask anew before their turn, and next to none would get through.
+   */
+  #search(batch: Searches): void {
+    const searches = batch.next.splice(0);
+    batch.isSent = searches.length > 0;
+    if (!batch.isSent) return;
+    const sessions = searches.map(({ session }) => session);
+    this.#lanes.send(COMMON_LANE, { op: "find", sessions, isTaken: batch.isTaken }, (answer) => {
+      const results = answer.type === "found" ? answer.sessions : undefined;
+      if (results?.values().some((result) => "code" in result)) this.check();
+      for (const { session, found } of searches) found(results?.get(session));
+      for (const search of batch.next.splice(0)) {
+        if (search.asker?.isWanted?.() === false) search.found(undefined);
+        else batch.next.push(search);
+      }
+      this.#search(batch);
+    }, { id: "", account: "searches in journals", isUrgent: true });
   }
 
   left(done: (left: LeftNames) => void): void {

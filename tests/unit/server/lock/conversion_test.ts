@@ -429,13 +429,13 @@ Deno.test("[P-38] claims that answer later: those behind a try that the world re
     late b 1 yes   -> +b1`);
 });
 
-Deno.test("[P-23] [P-38] claims that answer later: a try that hangs is BUSY after TRY_ADMISSION_MS", () => {
+Deno.test("[P-23] [P-38] claims that answer later: a try that hangs is refused after TRY_ADMISSION_MS", () => {
   play(`
     a 1 PR         -> +a1
     world later    ->
     a conv 1 EX as 7 wait 0 ->
     at ${TRY_ADMISSION_MS - 1} ->
-    at ${TRY_ADMISSION_MS} -> -a7 BUSY
+    at ${TRY_ADMISSION_MS} -> -a7 STORE_UNAVAILABLE
     late a 7 yes   ->
     world yes      ->
     b 1 PR         -> +b1`);

@@ -355,7 +355,7 @@ Deno.test("[P-23] [P-27] LockTable answers a try whose claim hangs after TRY_ADM
     world later    ->
     a 1 EX wait 0  ->
     at ${TRY_ADMISSION_MS - 1} ->
-    at ${TRY_ADMISSION_MS} -> -a1 BUSY
+    at ${TRY_ADMISSION_MS} -> -a1 STORE_UNAVAILABLE
     b 1 EX         ->                # waits for the answer to a
     late a 1 yes   ->                # b is asked for next
     late b 1 yes   -> +b1

@@ -239,6 +239,27 @@ Deno.test("a daemon that is stopped within a transaction of the ledger delays ot
   daemon.check();
 });
 
+for (const over of ["local", "nfs"] as const) {
+  Deno.test(`a try is told when a stopped daemon keeps the ledger, and does not block its own (${over})`, () => {
+    using bench = new StoreBench();
+    const daemon = bench.daemon({ over });
+    daemon.grant(1, "CR");
+    const fd = bench.libc.open(bench.path(".distrilock/ledger"), "existing");
+    equal(bench.libc.tryLock(fd, LOCK_WRITE, 0, 1), 0);
+    equal(daemon.refusal(2, "EX", { name: "new" }), "BUSY");
+    bench.pass(1_000);
+    daemon.wait(3, "EX", { name: "awaited" });
+    const before = daemon.calls.calls;
+    const answer = daemon.acquire(4, "EX", { name: "new" });
+    ok(answer?.type === "refused");
+    equal(answer.code, "STORE_UNAVAILABLE");
+    ok(answer.message.endsWith("ledger locked; it may be paused or cut off"), answer.message);
+    ok(daemon.calls.calls - before < 20, "the ledger is not waited for");
+    bench.libc.close(fd);
+    bench.until(() => daemon.holds(3), 1_000);
+  });
+}
+
 /**
  * Daemons that want the same names all the time take turns.
  *

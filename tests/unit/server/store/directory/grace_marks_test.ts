@@ -47,6 +47,37 @@ for (const [over, retryMs] of [["local", RETRY_MS_MAX], ["nfs", NFS_RETRY_MS_MAX
     }
   });
 
+  Deno.test(`[I-14] who only tries waits out a grace once, however many other names are used (${over})`, () => {
+    for (const limits of [{ idleFilesMax: 2 }, { lockFilesMax: 8 }]) {
+      using bench = new StoreBench();
+      const [one, other] = [bench.daemon({ over }), bench.daemon({ over, ...limits })];
+      const names = ["x", "y", "z"];
+      let id = 0;
+      for (const name of names) one.grant(++id, "EX", { ...GRACED, name });
+      one.kill();
+      for (const name of names) equal(other.refusal(++id, "EX", { name }), "BUSY");
+      for (let round = 0; round < 40; round++) {
+        other.grant(++id, "EX", { name: `n${round}` });
+        other.release(id);
+        bench.pass(GRACE_MS / 20);
+      }
+      for (const name of names) other.grant(++id, "EX", { name });
+    }
+  });
+
+  Deno.test(`[I-14] who only tries waits out a grace once, beside a holder at a third daemon (${over})`, () => {
+    using bench = new StoreBench();
+    const [one, other, third] = [bench.daemon({ over }), bench.daemon({ over }), bench.daemon({ over })];
+    one.grant(1, "PW", GRACED);
+    third.grant(1, "CR");
+    // Each has its own slot from now on.
+    other.grant(2, "EX", { name: "y" });
+    one.kill();
+    equal(other.refusal(3, "PW"), "BUSY");
+    bench.pass(60_000);
+    other.grant(4, "PW");
+  });
+
   Deno.test(`[I-14] who only tries, less often than files are kept open, waits out a grace once (${over})`, () => {
     using bench = new StoreBench();
     const [one, other] = [bench.daemon({ over }), bench.daemon({ over })];

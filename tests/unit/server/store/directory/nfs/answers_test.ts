@@ -114,7 +114,11 @@ Deno.test("[P-18] nothing is granted that would not stand for as long as clients
     bench.courier.answer("admit", answer);
     bench.tick();
   }
-  deepEqual(bench.said(), ["granted 1", "refused 2 STORE_UNAVAILABLE"]);
+  deepEqual(bench.said(), ["granted 1"]);
+  bench.tick(NFS_RETRY_MS_MAX);
+  bench.courier.answer("admit", bench.granted(3));
+  bench.tick();
+  equal(bench.said().at(-1), "granted 2");
 });
 
 Deno.test("[P-18] a lock of several names is not granted when one of them was proven too long ago", () => {
@@ -126,7 +130,11 @@ Deno.test("[P-18] a lock of several names is not granted when one of them was pr
   bench.tick(BELIEF.believedMs - silenceMsMax(BELIEF) + 1);
   bench.courier.answer("admit", bench.granted(2));
   bench.tick();
-  deepEqual(bench.said(), ["refused 1 STORE_UNAVAILABLE"]);
+  deepEqual(bench.said(), []);
+  bench.tick(NFS_RETRY_MS_MAX);
+  for (const token of [3, 4]) bench.courier.answer("admit", bench.granted(token));
+  bench.tick();
+  deepEqual(bench.said(), ["granted 1"]);
 });
 
 Deno.test("closing ends the workers, also when they do not answer", async () => {
@@ -516,4 +524,38 @@ Deno.test("[I-18] on NFS a name that another program has taken lets no other loc
   other.adopt();
   bench.pass(1_000);
   deepEqual([other.holds(1), other.holds(2)], [false, true]);
+});
+
+Deno.test("[I-18] on NFS sessions that resume together share the work on the journals, and each goes on once", () => {
+  using bench = new StoreBench();
+  const start = () => bench.daemon({ over: "nfs", saves: true });
+  const [one, other, third] = [start(), start(), start()];
+  const ids = Array.from({ length: 100 }, (_, index) => `s${index}` as SessionId);
+  for (const session of ids) one.grant(1, "EX", { session, name: session, graceMs: 5_000 });
+  one.kill();
+  const resumeAt = (daemon: BenchDaemon, unproven?: string) => {
+    const resumed: string[] = [];
+    for (const id of ids) {
+      const asker = { account: id, isProven: () => id !== unproven };
+      daemon.store.adoptSession(id, asker, (adopted) => adopted && resumed.push(id));
+    }
+    daemon.work();
+    equal(daemon.store.lockCount, resumed.length);
+    return resumed;
+  };
+  deepEqual(resumeAt(other, "s7"), ids.filter((id) => id !== "s7"));
+  equal(other.courier!.performed.filter(({ op }) => op === "find").length, 5, "not two for each");
+  deepEqual(resumeAt(third), ["s7"]);
+});
+
+Deno.test("on NFS a try of a free name is not BUSY when its turn comes too late", () => {
+  using bench = new StoreBench();
+  const daemon = bench.daemon({ over: "nfs" });
+  daemon.courier!.cutOff = true;
+  for (let id = 1; id <= 100; id++) daemon.acquire(id, "EX", { name: `n${id}` });
+  perform(bench, daemon, 30, 50);
+  daemon.timers.run(bench.nowMs);
+  ok(daemon.store.available);
+  const codes = daemon.effects.flatMap((effect) => effect.type === "refused" ? effect.code : []);
+  deepEqual(new Set(codes), new Set(["STORE_UNAVAILABLE"]));
 });

@@ -159,9 +159,10 @@ for (const aheadMs of [0, 120_000, -120_000]) {
     delayMs = 3_000;
     sign();
     hosts[0].perform({ op: "leave", isEmpty: false });
-    const found = hosts[1].perform({ op: "find", session: "s", isTaken: true });
+    const found = hosts[1].perform({ op: "find", sessions: ["s"], isTaken: true });
     hosts[1].perform({ op: "leave", isEmpty: true });
     for (const host of hosts) host.perform({ op: "close" });
-    equal(found.type === "found" && found.session?.requests.get(1)?.endsMs, endsMs + aheadMs);
+    const taken = found.type === "found" && found.sessions.get("s");
+    equal(taken && "requests" in taken && taken.requests.get(1)?.endsMs, endsMs + aheadMs);
   });
 }

@@ -110,7 +110,7 @@ Deno.test("[P-27] what is done after the request was refused is undone", () => {
   for (const name of ["x", "y", "z"]) other.grant(name.charCodeAt(0), "EX", { name });
 });
 
-Deno.test("a grant whose proof is too old when it is told is none", () => {
+Deno.test("a grant whose proof is too old when it is told is none: a try is refused, a wait goes on", () => {
   using bench = new StoreBench();
   // The server answers the read after the lock, but only when the belief that it gives has ended.
   const late = {
@@ -129,10 +129,13 @@ Deno.test("a grant whose proof is too old when it is told is none", () => {
   daemon.grant(1, "EX");
   daemon.release(1);
   slowMs = believedMs;
-  const answer = daemon.acquire(2, "EX", { waitMs: Infinity });
-  slowMs = 0;
+  const answer = daemon.acquire(2, "EX");
   equal(answer?.type === "refused" && answer.code, "STORE_UNAVAILABLE");
   other.grant(1, "EX");
+  other.release(1);
+  equal(daemon.acquire(3, "EX", { waitMs: Infinity }), undefined);
+  slowMs = 0;
+  bench.until(() => daemon.holds(3), beatMs);
 });
 
 Deno.test("[P-50] a claim that the server has forgotten ends its locks with the next proof, and is never taken again for them", () => {
