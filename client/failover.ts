@@ -26,7 +26,7 @@ import { type Clock, keepingAlive } from "./clock.ts";
 import { ConnectionError, LockError } from "./errors.ts";
 import { STOP_MS_MAX } from "./lease.ts";
 import type { Lock } from "./lock.ts";
-import { type ErrorCode, isErrorCode } from "./protocol/codes.ts";
+import { type ErrorCode, isErrorCode, SESSION_UNKNOWN } from "./protocol/codes.ts";
 import type { HelloAnswer } from "./protocol/messages.ts";
 import { Session, type SessionEvents, type SessionOptions } from "./session.ts";
 import type { OpenTransport } from "./transport/transport.ts";
@@ -432,6 +432,7 @@ export class Failover implements SessionEvents {
     if (rounds > 0) await pause(this.clock, delayMs(rounds - 1), search.signal);
     const failures: Failures = new Map();
     const opening: Opening = new Map();
+    const mayHave = new Set<URL>();
     // A cluster may only be slow, and each hello ends the one before: so the next one has more time.
     let slowMs = 0;
     for (let round = rounds;; round++) {
@@ -445,16 +446,7 @@ export class Failover implements SessionEvents {
           return await this.#attempt(
             { address, aloneMs, search, failures, opening },
             async (open, signal) => {
-              try {
-                await session.resume(open, signal);
-              } catch (error) {
-                const failure = refusal(address, error);
-                const isFinal = address === home || (isCluster && this.clock.now() >= knownMs);
-                if (failure.code === "SESSION_GONE" && isFinal) {
-                  session.over(failure, (error as Error).message);
-                }
-                throw error;
-              }
+              await this.#resumeAt(entry, { address, mayHave, knownMs }, open, signal);
               search.abort(FOUND);
               entry.address = address;
               entry.sinceMs = this.clock.now();
@@ -474,6 +466,36 @@ export class Failover implements SessionEvents {
       if (reconnect && session.isIdle && !isCluster) session.over(error);
       if (session.end !== undefined) return;
       await this.#retryAfter(Math.min(delayMs(round), session.remainingMs() / 2), error, search.signal);
+    }
+  }
+
+  /**
+   * Resumes a session at one server, or ends it if that says with authority that it is gone. `mayHave`: the
+   * servers that were asked, and have not said so. From `knownMs` on, all of a cluster know the session.
+   */
+  async #resumeAt(
+    { session, address: home }: Entry,
+    { address, mayHave, knownMs }: { address: URL; mayHave: Set<URL>; knownMs: number },
+    open: OpenTransport,
+    signal: AbortSignal,
+  ): Promise<void> {
+    try {
+      await session.resume(async (events) => {
+        const transport = await open(events);
+        mayHave.add(address);
+        return transport;
+      }, signal);
+    } catch (error) {
+      const failure = refusal(address, error);
+      if (failure.code !== "SESSION_GONE") throw error;
+      const { message } = error as Error;
+      mayHave.delete(address);
+      // Another daemon of a directory may have taken it, and its answer was late or lost.
+      const isFinal = session.hello.guarantee === "quorum"
+        ? address === home || this.clock.now() >= knownMs
+        : address === home && !(mayHave.size > 0 && message.startsWith(SESSION_UNKNOWN));
+      if (isFinal) session.over(failure, message);
+      throw error;
     }
   }
 

@@ -15,7 +15,7 @@
  * @module
  */
 import { decodeRequest, encodeMessage } from "../../client/protocol/codec.ts";
-import type { ErrorCode, Fault } from "../../client/protocol/codes.ts";
+import { type ErrorCode, type Fault, SESSION_UNKNOWN } from "../../client/protocol/codes.ts";
 import type {
   Checked,
   CheckedRequest,
@@ -219,13 +219,12 @@ export class NativeConversation implements Conversation, SessionListener {
    * guessing reveals nothing.
    */
   #refuseResume(id: number): void {
-    const { isLeaving } = this.#options.sessions;
-    const [code, fault] = isLeaving ? ["DRAINING", "the daemon leaves service"] as const : [
-      "SESSION_GONE",
-      "this daemon does not know it (is it over, still at another daemon, or in another store?)",
-    ] as const;
-    this.#refuse(id, code, `Cannot resume the session: ${fault}`);
-    if (isLeaving) this.#wire.close(CLOSE.goingAway);
+    if (!this.#options.sessions.isLeaving) {
+      const message = `${SESSION_UNKNOWN} (is it over, still at another daemon, or in another store?)`;
+      return this.#refuse(id, "SESSION_GONE", message);
+    }
+    this.#refuse(id, "DRAINING", "Cannot resume the session: the daemon leaves service");
+    this.#wire.close(CLOSE.goingAway);
   }
 
   #resumed(id: number, session: Session): void {

@@ -5,6 +5,7 @@
  * @module
  */
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
+import { SESSION_UNKNOWN } from "../../../client/protocol/codes.ts";
 import type { Clock } from "../../../client/clock.ts";
 import { connectWith } from "../../../client/connect.ts";
 import { Connection } from "../../../client/connection.ts";
@@ -884,6 +885,36 @@ Deno.test("Client believes its own daemon that a session is gone, as after a kic
   equal(lock.held, false);
   await client.close();
 });
+
+for (const hasIt of [true, false]) {
+  Deno.test(`[I-18] Client asks a slow daemon again when its own, restarted, does not know the session (${hasIt})`, async () => {
+    const opened = await openClient({ grace: GRACE_MS }, TWO);
+    const { client, network, clock, server } = opened;
+    const lock = await grantedLock(opened, "a");
+    const next = async (address: string) => {
+      while (lock.held && network.dialled.at(-1)?.address !== address) await clock.advance(10);
+      equal(lock.held, true);
+      return network.server;
+    };
+    const unknownAt = async (address: string) => {
+      const asked = await next(address);
+      asked.refuse(asked.take("hello").id, "SESSION_GONE", { message: SESSION_UNKNOWN });
+      await settle();
+    };
+    network.faults.set("one", REFUSED);
+    server.cut();
+    await next("two");
+    network.faults.clear();
+    await unknownAt("one");
+    if (hasIt) {
+      const locks = [{ lock: 2, name: "a", mode: "EX", token: lock.token }] as const;
+      (await next("two")).welcome({ resumed: true, grace: GRACE_MS, locks, waiting: [] });
+      await settle();
+    } else for (const address of ["two", "one"]) await unknownAt(address);
+    equal(lock.held, hasIt);
+    await client.close();
+  });
+}
 
 Deno.test("a lock that is granted while its session's renewal is late has the whole grace before it", async () => {
   const { client, clock, server } = await openClient({ grace: GRACE_MS }, TWO);
