@@ -101,6 +101,14 @@ type Failures = Map<URL, ConnectionError>;
 /** The attempts of a search whose transports are not open yet. */
 type Opening = Map<URL, AbortController>;
 
+/** Where a session may be while it is resumed. */
+interface Doubt {
+  /** The servers that were asked for it, and may have taken it. */
+  readonly mayHave: Set<URL>;
+  /** Whether its own server has said that it does not know it. */
+  isGoneAtHome: boolean;
+}
+
 interface Waiter {
   readonly turn: number;
   /** Undefined: there is none in time, or the client was closed. */
@@ -432,7 +440,7 @@ export class Failover implements SessionEvents {
     if (rounds > 0) await pause(this.clock, delayMs(rounds - 1), search.signal);
     const failures: Failures = new Map();
     const opening: Opening = new Map();
-    const mayHave = new Set<URL>();
+    const doubt: Doubt = { mayHave: new Set(), isGoneAtHome: false };
     // A cluster may only be slow, and each hello ends the one before: so the next one has more time.
     let slowMs = 0;
     for (let round = rounds;; round++) {
@@ -446,7 +454,7 @@ export class Failover implements SessionEvents {
           return await this.#attempt(
             { address, aloneMs, search, failures, opening },
             async (open, signal) => {
-              await this.#resumeAt(entry, { address, mayHave, knownMs }, open, signal);
+              await this.#resumeAt(entry, { address, doubt, knownMs }, open, signal);
               search.abort(FOUND);
               entry.address = address;
               entry.sinceMs = this.clock.now();
@@ -470,23 +478,25 @@ export class Failover implements SessionEvents {
   }
 
   /**
-   * Resumes a session at one server, or ends it if that says with authority that it is gone. `mayHave`: the
-   * servers that were asked, and have not said so. From `knownMs` on, all of a cluster know the session.
+   * Resumes a session at one server, or ends it if that says with authority that it is gone. From `knownMs`
+   * on, all of a cluster know the session.
    */
   async #resumeAt(
     { session, address: home }: Entry,
-    { address, mayHave, knownMs }: { address: URL; mayHave: Set<URL>; knownMs: number },
+    { address, doubt, knownMs }: { address: URL; doubt: Doubt; knownMs: number },
     open: OpenTransport,
     signal: AbortSignal,
   ): Promise<void> {
+    const { mayHave } = doubt;
     try {
       await session.resume(async (events) => {
         const transport = await open(events);
-        mayHave.add(address);
+        if (!doubt.isGoneAtHome) mayHave.add(address);
         return transport;
       }, signal);
     } catch (error) {
       const failure = refusal(address, error);
+      if (failure.code === "STORE_UNAVAILABLE") mayHave.add(address);
       if (failure.code !== "SESSION_GONE") throw error;
       const { message } = error as Error;
       mayHave.delete(address);
@@ -495,6 +505,11 @@ export class Failover implements SessionEvents {
         ? address === home || this.clock.now() >= knownMs
         : address === home && !(mayHave.size > 0 && message.startsWith(SESSION_UNKNOWN));
       if (isFinal) session.over(failure, message);
+      if (address === home) {
+        // It may have been kicked before a restart: from now on, silence is no reason to wait.
+        doubt.isGoneAtHome = true;
+        mayHave.clear();
+      }
       throw error;
     }
   }

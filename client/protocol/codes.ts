@@ -60,7 +60,7 @@ export const ERROR_CODES: Readonly<Record<ErrorCode, string>> = {
   INTERNAL: "the server broke one of its own rules; its log says which",
 };
 
-/** How the refusal of a resume begins, unless the daemon knows why the session has ended ([P-16]). */
+/** How the refusal of a resume begins, unless the daemon knows why the session has ended ([P-15]). */
 export const SESSION_UNKNOWN = "Cannot resume the session: this daemon does not know it";
 
 /** Whether a text is one of the {@link ERROR_CODES}. */

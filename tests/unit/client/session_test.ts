@@ -886,8 +886,8 @@ Deno.test("Client believes its own daemon that a session is gone, as after a kic
   await client.close();
 });
 
-for (const hasIt of [true, false]) {
-  Deno.test(`[I-18] Client asks a slow daemon again when its own, restarted, does not know the session (${hasIt})`, async () => {
+for (const other of ["has it", "has it not", "hangs up"]) {
+  Deno.test(`[I-18] Client asks a slow daemon again when its own does not know the session: that ${other}`, async () => {
     const opened = await openClient({ grace: GRACE_MS }, TWO);
     const { client, network, clock, server } = opened;
     const lock = await grantedLock(opened, "a");
@@ -906,12 +906,19 @@ for (const hasIt of [true, false]) {
     await next("two");
     network.faults.clear();
     await unknownAt("one");
-    if (hasIt) {
+    if (other === "has it") {
+      const busy = await next("two");
+      busy.refuse(busy.take("hello").id, "STORE_UNAVAILABLE");
+      await unknownAt("one");
       const locks = [{ lock: 2, name: "a", mode: "EX", token: lock.token }] as const;
       (await next("two")).welcome({ resumed: true, grace: GRACE_MS, locks, waiting: [] });
       await settle();
-    } else for (const address of ["two", "one"]) await unknownAt(address);
-    equal(lock.held, hasIt);
+    } else {
+      if (other === "hangs up") (await next("two")).cut();
+      else await unknownAt("two");
+      await unknownAt("one");
+    }
+    equal(lock.held, other === "has it");
     await client.close();
   });
 }
