@@ -118,7 +118,7 @@ Deno.test("[P-18] nothing is granted that would not stand for as long as clients
   bench.tick(NFS_RETRY_MS_MAX);
   bench.courier.answer("admit", bench.granted(3));
   bench.tick();
-  equal(bench.said().at(-1), "granted 2");
+  deepEqual(bench.said(), ["granted 2"]);
 });
 
 Deno.test("[P-18] a lock of several names is not granted when one of them was proven too long ago", () => {
