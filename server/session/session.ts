@@ -119,7 +119,12 @@ export class Session implements Timed {
     const now = sessions.beginCommand();
     const wanted = command.op === "acquire" ? this.#wanted(command) : undefined;
     if (wanted) sessions.observer?.asked(wanted, now);
-    const refusal = this.#denial(command) ?? this.#refusal(command) ?? (wanted && this.#notDue(wanted));
+    // A copy of a living acquire was accepted before: after a refusal its lock would be nobody's [P-25].
+    const isCopy = wanted && sessions.store.repeats(this.id, command.id) &&
+      !sessions.kept.has(this.id, command.id);
+    const refusal = isCopy
+      ? undefined
+      : this.#denial(command) ?? this.#refusal(command) ?? (wanted && this.#notDue(wanted));
     if (refusal) this.#refuse(command.id, refusal);
     else if (wanted) sessions.store.acquire(wanted, now);
     else this.#carryOut(command as Exclude<Command, Checked<"acquire">>, now);
@@ -156,7 +161,7 @@ export class Session implements Timed {
 
   /** Returns why a command is refused before it reaches the store, or undefined. */
   #refusal(command: Command): Fault | undefined {
-    const { kept, draining, store } = this.#sessions;
+    const { kept, draining } = this.#sessions;
     const { id, op } = command;
     const lock = op === "acquire" ? id : "lock" in command ? command.lock : undefined;
     if (lock !== undefined && kept.has(this.id, lock)) {
@@ -180,7 +185,7 @@ export class Session implements Timed {
       ? undefined
       : this.#sessions.refusalToKeep(command.atLeast, this.access);
     const isLeaving = draining && !this.#sessions.staysToTheEnd(this);
-    if (refusal || !isLeaving || store.repeats(this.id, id)) return refusal;
+    if (refusal || !isLeaving) return refusal;
     return { code: "DRAINING", message: "Cannot lock: the daemon leaves service" };
   }
 
@@ -188,9 +193,9 @@ export class Session implements Timed {
    * Returns a refusal of a try if the store knows without a lock that the work is not due. A lock for that
    * question would keep out others who try at the same time.
    */
-  #notDue({ names: [name = ""], waitMs, request, everyMs, askedWallMs: asked = 0 }: Acquire) {
+  #notDue({ names: [name = ""], waitMs, everyMs, askedWallMs: asked = 0 }: Acquire) {
     const { store, clock } = this.#sessions;
-    if (everyMs === undefined || waitMs > 0 || store.repeats(this.id, request)) return undefined;
+    if (everyMs === undefined || waitMs > 0) return undefined;
     return refusalOfWork(name, store.knownValue(name), { everyMs, wallMs: clock.wallMs(), asked });
   }
 

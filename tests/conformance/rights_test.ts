@@ -223,6 +223,26 @@ guarded(
   },
 );
 
+guarded(
+  "[P-25] [P-84] an acquire that is sent again goes on without its right",
+  async ({ greet, replace }) => {
+    const { peer: alice } = await greet("alice");
+    const { peer: ops } = await greet("ops");
+    await ops.ask({ id: 2, op: "acquire", name: "a/1" });
+    const [waiting, held] = [{ id: 2, op: "acquire", name: "a/1" }, { id: 3, op: "acquire", name: "a/2" }];
+    await alice.say(waiting);
+    const { token } = await alice.ask(held);
+    await replace({ ...RULES, alice: "read:a/*" });
+    await alice.say(waiting);
+    equal((await alice.ask(held)).token, token);
+    equal((await alice.ask({ ...held, name: "b/1" })).error.code, "BAD_REQUEST");
+    equal((await alice.ask({ ...held, id: 4 })).error.code, "DENIED");
+    await ops.ask({ id: 3, op: "release", lock: 2 });
+    const grant = await alice.hear();
+    deepEqual([grant.id, grant.ok], [2, true]);
+  },
+);
+
 guarded("[P-84] a file that cannot be used changes nothing", async ({ greet, replace }) => {
   const { peer } = await greet("alice");
   let refused: unknown;

@@ -751,6 +751,17 @@ Deno.test("[P-100] a daemon keeps names no longer than a grace, and no more than
   equal(last(ear), "LIMIT");
 });
 
+Deno.test("[P-25] [P-100] an acquire that is sent again is the same grant, though no more names can be kept", () => {
+  using bench = new SessionBench({ detachedSessionsMax: 1 });
+  const ear = new Ear();
+  const session = bench.open(ear);
+  acquire(session, 1, { atLeast: LEAST_MS });
+  acquire(session, 2, { names: ["y"], atLeast: LEAST_MS });
+  session.do({ id: 3, op: "release", lock: 2 });
+  acquire(session, 1, { atLeast: LEAST_MS });
+  deepEqual(ear.effects.at(-1), ear.effects[0]);
+});
+
 Deno.test("[P-90] [P-100] locks that were granted before any was kept take no room from other clients", () => {
   using bench = new SessionBench({ detachedSessionsMax: 10 });
   const [ear, other] = [new Ear(), new Ear()];
