@@ -243,7 +243,8 @@ export class Requester {
   /**
    * Runs `body` unless it was finished within the last `every`, here or elsewhere. While another client runs
    * it, this call waits, and runs `body` only if that client fails. The server stores the time across
-   * restarts. Use the name for nothing else.
+   * restarts. Connect with a `grace`: without one, a restart while `body` runs ends its lock, and the next
+   * caller runs it again. Use the name for nothing else.
    *
    * ```ts ignore
    * await client.once("nightly", { every: "24h" }, async (lock) => await backup(lock.signal));

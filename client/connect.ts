@@ -39,8 +39,8 @@ export interface ConnectOptions {
    * How long the session outlives a lost connection, in milliseconds, 1,000 to 366 days (a server may allow
    * less). Within it the client resumes the session over another connection, with its locks and its places in
    * queues; if it has any, new requests for locks wait until then, too. After it, all locks are lost. The
-   * client's own clock counts it from the last heartbeat request that was answered, less a margin. Absent:
-   * locks end with their connection, at once.
+   * client's own clock counts it from the last heartbeat request that was answered, less a margin. Absent or
+   * 0: locks end with their connection, at once.
    */
   readonly grace?: number | undefined;
   /** Aborts the attempt to connect; has no effect later. */
@@ -137,7 +137,7 @@ export async function connectWith(
   const { name, host, pid = ownPid, accessKey, grace, reason, labels, signal, ...more } = options;
   const { connectTimeoutMs = CONNECT_MS_DEFAULT, reconnect = true, ...ofDialer } = more;
   checkTime("within", connectTimeoutMs, 1, CONNECT_MS_MAX);
-  if (grace !== undefined) checkTime("with a grace of", grace, GRACE_MS_MIN, LIFE_MS_MAX);
+  if (grace !== undefined && grace !== 0) checkTime("with a grace of", grace, GRACE_MS_MIN, LIFE_MS_MAX);
   signal?.throwIfAborted();
   const clock = parts.clock ?? (options.unref ? IDLE_CLOCK : RUNTIME_CLOCK);
   const { dial, end } = await openDialer(ofDialer, clock);
@@ -146,7 +146,7 @@ export async function connectWith(
     dial: parts.dial ?? dial,
     clock,
     random: parts.random ?? Math.random,
-    introduction: { client: { name, host, pid }, accessKey, graceMs: grace, visit: parts.visit },
+    introduction: { client: { name, host, pid }, accessKey, graceMs: grace || undefined, visit: parts.visit },
     connectTimeoutMs,
     reconnect,
     onClosed: end,

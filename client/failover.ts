@@ -93,6 +93,8 @@ interface Entry {
   address: URL;
   /** When its connection was opened. */
   sinceMs: number;
+  /** The servers that may still read a hello for it: one that was paused can take it at a later restart. */
+  readonly asked: Set<URL>;
 }
 
 /** Why each server could not be reached, or refused the client. */
@@ -404,7 +406,7 @@ export class Failover implements SessionEvents {
       throw new ConnectionError("it does not reach its store", { code: "STORE_UNAVAILABLE" });
     }
     search.abort(FOUND);
-    const entry = { session, address, sinceMs: this.clock.now() };
+    const entry = { session, address, sinceMs: this.clock.now(), asked: new Set<URL>() };
     this.#entries.set(session, entry);
     this.#current = entry;
     this.#tellConnected(entry, false);
@@ -440,7 +442,7 @@ export class Failover implements SessionEvents {
     if (rounds > 0) await pause(this.clock, delayMs(rounds - 1), search.signal);
     const failures: Failures = new Map();
     const opening: Opening = new Map();
-    const doubt: Doubt = { mayHave: new Set(), isGoneAtHome: false };
+    const doubt: Doubt = { mayHave: new Set(entry.asked), isGoneAtHome: false };
     // A cluster may only be slow, and each hello ends the one before: so the next one has more time.
     let slowMs = 0;
     for (let round = rounds;; round++) {
@@ -482,7 +484,7 @@ export class Failover implements SessionEvents {
    * on, all of a cluster know the session.
    */
   async #resumeAt(
-    { session, address: home }: Entry,
+    { session, address: home, asked }: Entry,
     { address, doubt, knownMs }: { address: URL; doubt: Doubt; knownMs: number },
     open: OpenTransport,
     signal: AbortSignal,
@@ -491,14 +493,17 @@ export class Failover implements SessionEvents {
     try {
       await session.resume(async (events) => {
         const transport = await open(events);
+        asked.add(address);
         if (!doubt.isGoneAtHome) mayHave.add(address);
         return transport;
       }, signal);
+      asked.delete(address);
     } catch (error) {
       const failure = refusal(address, error);
       if (failure.code === "STORE_UNAVAILABLE") mayHave.add(address);
       if (failure.code !== "SESSION_GONE") throw error;
       const { message } = error as Error;
+      asked.delete(address);
       mayHave.delete(address);
       // Another daemon of a directory may have taken it, and its answer was late or lost.
       const isFinal = session.hello.guarantee === "quorum"

@@ -137,7 +137,7 @@ function connectOptions(
   { waiting }: CommandSignals,
 ): Parameters<typeof withClientOf>[1] {
   const connectTimeoutMs = patienceOf(everyMs);
-  return { grace: times.graceMs || undefined, reconnect: true, signal: waiting, connectTimeoutMs };
+  return { grace: times.graceMs, reconnect: true, signal: waiting, connectTimeoutMs };
 }
 
 /** Passes signals to the command. While there is none, a signal ends the wait for it. */

@@ -923,6 +923,44 @@ for (const other of ["has it", "has it not", "hangs up"]) {
   });
 }
 
+for (const isPaused of [true, false]) {
+  const other = isPaused ? "asks a daemon that was paused" : "does not ask a daemon that has answered";
+  Deno.test(`[P-16] [I-18] Client whose own daemon does not know the session ${other} in an earlier outage`, async () => {
+    const opened = await openClient({ grace: GRACE_MS }, TWO);
+    const { client, network, clock, server } = opened;
+    const lock = await grantedLock(opened, "a");
+    const locks = [{ lock: 2, name: "a", mode: "EX", token: lock.token }] as const;
+    let asked = server;
+    const next = async (address: string, answer?: "resumed" | "unknown") => {
+      while (lock.held && network.server === asked) await clock.advance(10);
+      equal(network.dialled.at(-1)?.address, address);
+      asked = network.server;
+      if (answer === "resumed") asked.welcome({ resumed: true, grace: GRACE_MS, locks, waiting: [] });
+      else if (answer) asked.refuse(asked.take("hello").id, "SESSION_GONE", { message: SESSION_UNKNOWN });
+      network.faults.clear();
+      await settle();
+    };
+    network.faults.set("one", REFUSED);
+    server.cut();
+    await next("two", isPaused ? undefined : "unknown");
+    await next("one", "resumed");
+    asked.cut();
+    await next("one", "unknown");
+    if (isPaused) await next("two", "resumed");
+    equal(lock.held, isPaused);
+    await client.close();
+  });
+}
+
+Deno.test("Client takes a grace of 0 for none, as the command line does", async () => {
+  const opened = await openClient({ grace: 0 });
+  const lock = await grantedLock(opened, "a");
+  opened.server.cut();
+  await settle();
+  deepEqual([opened.client.grace, lock.held], [0, false]);
+  await opened.client.close();
+});
+
 Deno.test("a lock that is granted while its session's renewal is late has the whole grace before it", async () => {
   const { client, clock, server } = await openClient({ grace: GRACE_MS }, TWO);
   const acquiring = client.acquire("a");
