@@ -41,6 +41,8 @@ export class Child {
   /** Signals for which it is not known yet whether the command received them, too. */
   readonly #undecided = new Set<NodeJS.Signals>();
   #hasEnded = false;
+  /** The family at the last search, with the start of each: it includes orphans that have lost the mark. */
+  #known: ReadonlyMap<number, number> | undefined;
 
   /** Resolves to the exit code when the command has ended or could not be started. Never rejects. */
   readonly ended: Promise<number>;
@@ -78,6 +80,11 @@ export class Child {
     });
   }
 
+  /** Undefined when it could not be started. */
+  get pid(): number | undefined {
+    return this.#process?.pid;
+  }
+
   /**
    * The session that the command leads; undefined when it shares that of its parent, or could not be started.
    */
@@ -100,8 +107,13 @@ export class Child {
   /** Sends a signal to the command and all that it started. */
   signalFamily(signal: NodeJS.Signals): void {
     const { session } = this;
-    // Signals the group first, in a single step: no new process can escape that.
-    if (session !== undefined) send(-session, signal);
+    if (session !== undefined) {
+      // Children are found by their parents, so these live until the first search. KILL cannot wait for it.
+      if (!this.#known && signal === "SIGKILL") send(-session, "SIGSTOP");
+      if (!this.#known) this.#family();
+      // Signals the group first, in a single step: no new process can escape that.
+      send(-session, signal);
+    }
     for (const { pid, group } of this.#family()) if (group !== session) send(pid, signal);
   }
 
@@ -119,9 +131,12 @@ export class Child {
       const isLeft = this.#hasOwnSession ? send(-child, 0) : !this.#hasEnded;
       return isLeft ? [{ pid: child, group: this.#hasOwnSession ? child : 0 }] : [];
     }
-    const isRoot = ({ pid, session }: ProcessRow) =>
-      (pid === child && !this.#hasEnded) || session === this.session || hasVariable(pid, this.#mark);
-    return familyOf(rows, isRoot).filter(({ pid }) => pid !== process.pid);
+    const isRoot = ({ pid, session, startedAt }: ProcessRow) =>
+      (pid === child && !this.#hasEnded) || session === this.session || this.#known?.get(pid) === startedAt ||
+      hasVariable(pid, this.#mark);
+    const family = familyOf(rows, isRoot).filter(({ pid }) => pid !== process.pid);
+    this.#known = new Map(family.map(({ pid, startedAt }) => [pid, startedAt]));
+    return family;
   }
 }
 
@@ -341,7 +356,7 @@ export function hasVariable(pid: number, variable: string): boolean {
   }
 }
 
-/** Returns the running processes for which `isRoot` is true, and all their running descendants. */
+/** Returns the running processes for which `isRoot` is true, their descendants and the sessions they lead. */
 export function familyOf(
   rows: readonly ProcessRow[],
   isRoot: (row: ProcessRow) => boolean,
@@ -349,7 +364,9 @@ export function familyOf(
   const family = new Set(rows.filter(isRoot).map(({ pid }) => pid));
   for (let before = -1; before < family.size;) {
     before = family.size;
-    for (const { pid, parent } of rows) if (family.has(parent)) family.add(pid);
+    for (const { pid, parent, session } of rows) {
+      if (family.has(parent) || family.has(session)) family.add(pid);
+    }
   }
   return rows.filter(({ pid, isZombie }) => family.has(pid) && !isZombie);
 }

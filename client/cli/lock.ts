@@ -478,7 +478,7 @@ async function runGuarded(
     if (leftMs !== Infinity) await watchdog.arm(leftMs);
     signals.waiting.throwIfAborted();
     const child = start();
-    if (child.session !== undefined) watchdog.watch(child.session);
+    watchdog.watch(child);
     const supervisor = new Supervisor({ lock, child, watchdog, clock: RUNTIME_CLOCK, tell, ...times });
     void followConnection(status, { client, lock }, supervisor);
     const code = await child.ended;
@@ -491,6 +491,8 @@ async function runGuarded(
       return isReleased ? code : EXIT_CODES.lost;
     }
     if (supervisor.hasGivenUp) await supervisor.over;
+    // If it has ended their parents, only the watchdog knows of some processes.
+    await watchdog.stop();
     // The daemon may still count the lock as held: release it, so that the next client need not wait.
     await inTime(lock[Symbol.asyncDispose]());
     return EXIT_CODES.lost;

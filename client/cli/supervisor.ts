@@ -197,7 +197,7 @@ const LAST_LOOK_MS = 1_000;
  * The program of the watchdog, for a POSIX shell with `timeout` and `grep -z`, as GNU and BusyBox have them.
  * Its arguments are the mark of the family, and how long the family may go on after TERM. It reads lines:
  *
- * - `group N`: the group to end, besides the processes with the mark
+ * - `group N`: the command leads this group and session; `command N`: it is this process, and leads neither
  * - `LIMIT KILL`: the family is ended when no other line comes within LIMIT seconds, and killed at KILL
  * - `ask`: this process wants to send TERM to the family
  * - `done`: the end; if the input ends without it, this process was killed
@@ -210,12 +210,15 @@ const LAST_LOOK_MS = 1_000;
  * machine each step before it (reading a line, starting a program, finding the family) takes tens of
  * milliseconds, which would add up. At that time the family is killed without starting any program.
  *
+ * `look` finds the same family as {@link Child} does, and like it before any parent is ended. `seenPID` is
+ * the last round in which that process belonged to it. With a signal, the marked processes get that at once.
+ *
  * `next` ends with 0 for a line, 1 for the end of the input, and 124 or 137 when none came in time. Its
  * `timeout` sends KILL, since the shell below ignores the rest as this one does.
  */
 const SCRIPT = `
 trap '' HUP INT QUIT TERM TSTP USR1 USR2 PIPE
-mark=$1 tidy=$2 group= family= limit= killat= timed=yes ended= asked=
+mark=$1 tidy=$2 group= round=1 family= limit= killat= timed=yes ended= asked=
 next() {
   if [ -z "$limit" ]; then IFS= read -r line; return; fi
   line=$(timeout -s KILL "$limit" /bin/sh -c 'IFS= read -r line && printf %s "$line"')
@@ -225,14 +228,28 @@ clock() {
   else now=$(($(date +%s) * 100)); fi
 } 2>/dev/null
 look() {
-  family=
   for file in $(grep -lszxF -- "$mark" /proc/[0-9]*/environ); do
-    pid=\${file#/proc/} pid=\${pid%/environ} stat=
-    read -r stat <"/proc/$pid/stat"
-    stat=\${stat##*) } stat=\${stat#* * }
-    # What is in the group is hit with it, and not once more.
-    if [ "\${stat%% *}" != "$group" ]; then family="$family $pid"; fi
+    pid=\${file#/proc/} pid=\${pid%/*}
+    : $((seen$pid = round))
+    if [ -n "$1" ]; then kill -s "$1" "$pid"; fi
   done
+  # For each process but zombies: "/proc/PID/stat:) STATE PARENT GROUP SESSION".
+  rows=$(grep -soE '[)] [A-Wt]( [0-9]+){3}' /proc/[0-9]*/stat)
+  if [ -z "$rows" ]; then return; fi
+  : $((seen$group = round))
+  last=$round round=$((round + 1)) family= grew=yes
+  while [ -n "$grew" ]; do
+    grew= IFS='\n'
+    for row in $rows; do
+      IFS='/ '
+      set -- $row
+      if [ $((seen$3 < round && (seen$3 == last || seen$6 >= last || seen$8 >= last))) = 0 ]; then continue; fi
+      grew=$((seen$3 = round))
+      # What is in the group is hit with it, and not once more.
+      if [ "$7" != "$group" ]; then family="$family $3"; fi
+    done
+  done
+  unset IFS
 } 2>/dev/null
 hit() {
   found=1
@@ -252,6 +269,9 @@ finish() {
       if [ "$left" -gt 20 ]; then sleep 0.1; fi
       if [ "$left" -gt ${LAST_LOOK_MS / 10} ]; then look; fi
     done
+  else
+    hit STOP
+    look STOP
   fi
   kills=${KILLS_MAX}
   hit KILL
@@ -272,6 +292,7 @@ while :; do
   case $line in
     done) exit ;;
     ask) asked=yes; echo yours 2>/dev/null ;;
+    command*) family=\${line#command }; : $((seen$family = round)) ;;
     group*) group=\${line#group } ;;
     *)
       killat=\${line#* }
@@ -337,9 +358,9 @@ export class Watchdog {
     this.#process.stdin?.on("error", () => {});
   }
 
-  /** Makes the watchdog end the processes of this group, too, besides those with the mark. */
-  watch(group: number): void {
-    this.#say(`group ${group}`);
+  /** Tells the watchdog of the command, which may not keep the mark. */
+  watch({ pid, session }: Child): void {
+    if (pid !== undefined) this.#say(`${pid === session ? "group" : "command"} ${pid}`);
   }
 
   /** Calls {@link feed}. Resolves when the watchdog has received it, or cannot. */

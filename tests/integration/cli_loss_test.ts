@@ -37,6 +37,8 @@ interface LossOptions {
   readonly heartbeat?: string;
   /** See {@link BeatingFamily}. Default true. */
   readonly isStubborn?: boolean;
+  /** See {@link BeatingFamily}. */
+  readonly isHidden?: boolean;
   /** More words for the daemon. */
   readonly flags?: readonly string[];
   /** The heir is at another daemon of the same directory. Default: at the same. */
@@ -49,7 +51,7 @@ interface LossOptions {
 
 function loss(
   name: string,
-  { options, heartbeat = "500ms", isStubborn = true, flags = [], isElsewhere, isBusy, isNested }: LossOptions,
+  { options, heartbeat = "500ms", flags = [], isElsewhere, isBusy, isNested, ...kind }: LossOptions,
   play: (stage: Loss) => Promise<number | void>,
 ): void {
   Deno.test(name, async () => {
@@ -61,7 +63,7 @@ function loss(
     const daemon = stack.use(await start());
     const heirs = isElsewhere ? stack.use(await start()) : daemon;
     const relay = stack.use(await Relay.open(daemon.tcpPort));
-    const family = new BeatingFamily(directory.path, { isStubborn });
+    const family = new BeatingFamily(directory.path, { isStubborn: true, ...kind });
     const through = `distrilock://127.0.0.1:${relay.port}`;
     const inner = ["lock", "inner", "--grace", "60s", "--kill-after", "20s", "--"];
     const words = [
@@ -181,6 +183,19 @@ loss("[I-13] lock is killed: a shell ends the family in time", KINDS.grace, asyn
   );
   return inheritedMs;
 });
+
+for (const killAfter of ["1s", "0"]) {
+  const hidden = { options: ["--grace", "3s", "--kill-after", killAfter], isHidden: true };
+  for (const fault of ["SIGKILL", "a cut"] as const) {
+    const title =
+      `[I-13] a family without its environment is ended after ${fault} (--kill-after ${killAfter})`;
+    loss(title, hidden, async (stage) => {
+      if (fault === "a cut") stage.relay.desert();
+      else stage.command.kill(fault);
+      return await inherits(stage);
+    });
+  }
+}
 
 const NESTED = { ...KINDS.grace, isNested: true };
 loss(

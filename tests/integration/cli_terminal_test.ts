@@ -113,28 +113,30 @@ scene(
   },
 );
 
-scene(
-  "[I-13] a command that is stopped for too long is ended before its lock is somebody else's",
-  async (scene) => {
-    const { terminal, client, directory, shows } = scene;
-    const family = new BeatingFamily(directory, { isStubborn: true });
-    const words = [
-      ...commandWords(["lock", "job", "--grace", "2s", "--kill-after", "300ms", "--"]),
-      ...family.command,
-    ];
-    await terminal.type(words.map((word) => `'${word.replaceAll("'", "'\\''")}'`).join(" ") + "\n");
-    await eventually("the family lives", () => family.isBorn);
-    await terminal.type("\x1a");
-    await shows(/Stopped/);
-    await within("the lock of the stopped", client.acquire("job"), 20_000);
-    const { held: [holder] } = await client.who("job");
-    await terminal.type("fg\n");
-    await shows(/the command was ended|ending the command/);
-    await terminal.type("echo code-$?\n");
-    await shows(/code-76\r/);
-    ok(family.lastBeatMs < holder!.since);
-  },
-);
+for (const [what, isHidden] of [["a command", false], ["a command without its environment", true]] as const) {
+  scene(
+    `[I-13] ${what} that is stopped for too long is ended before its lock is somebody else's`,
+    async (scene) => {
+      const { terminal, client, directory, shows } = scene;
+      const family = new BeatingFamily(directory, { isStubborn: true, isHidden });
+      const words = [
+        ...commandWords(["lock", "job", "--grace", "2s", "--kill-after", "300ms", "--"]),
+        ...family.command,
+      ];
+      await terminal.type(words.map((word) => `'${word.replaceAll("'", "'\\''")}'`).join(" ") + "\n");
+      await eventually("the family lives", () => family.isBorn);
+      await terminal.type("\x1a");
+      await shows(/Stopped/);
+      await within("the lock of the stopped", client.acquire("job"), 20_000);
+      const { held: [holder] } = await client.who("job");
+      await terminal.type("fg\n");
+      await shows(/the command was ended|ending the command/);
+      await terminal.type("echo code-$?\n");
+      await shows(/code-76\r/);
+      ok(family.lastBeatMs < holder!.since);
+    },
+  );
+}
 
 scene(
   "the command can ask at the terminal, and be in the background",

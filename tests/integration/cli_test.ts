@@ -307,6 +307,24 @@ scene(
   },
 );
 
+scene(
+  "[I-13] lock that goes on releases only when its guard has ended the orphans",
+  async ({ a, b, lock }) => {
+    const orphan = `trap 'echo asked; sleep 1; date +%s%3N; exit' TERM; echo ready; ${LOOP}`;
+    const words = ["sh", "-c", 'env -i setsid sh -c "$0" & wait', orphan];
+    const command = lock(a, "--grace", "6s", "--kill-after", "3s", "--", ...words);
+    await printed(command, "ready");
+    await using heir = await connect(b.url);
+    const inherited = heir.acquire("job").then(() => Date.now());
+    command.kill("SIGSTOP");
+    await printed(command, "asked");
+    command.kill("SIGCONT");
+    equal(await codeOf(command), 76);
+    const [, lastMs] = /asked\n(\d+)/.exec(command.output) ?? [];
+    ok(Number(lastMs) <= await inherited, command.output);
+  },
+);
+
 scene("a command under two locks is told of the inner one only", async ({ a }) => {
   const inner = commandWords(["lock", "inner", "--", "sh", "-c", "env | grep ^DISTRILOCK"]);
   const outer = ["lock", "outer", "--slots", "2", "--max-hold", "1h", "--", ...inner];

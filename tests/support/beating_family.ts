@@ -13,13 +13,22 @@ const WHO = ["parent", "child", "daemon"] as const;
 export class BeatingFamily {
   readonly #directory: string;
   readonly #isStubborn: boolean;
+  readonly #isHidden: boolean;
 
   /**
    * `isStubborn`: there are three of them, and TERM ends none. Else the parent is alone, and TERM ends it.
+   * `isHidden`: none of the three has its environment, the child is an orphan, and TERM ends the parent.
    */
-  constructor(directory: string, { isStubborn }: { readonly isStubborn: boolean }) {
+  constructor(
+    directory: string,
+    { isStubborn, isHidden = false }: {
+      readonly isStubborn: boolean;
+      readonly isHidden?: boolean | undefined;
+    },
+  ) {
     this.#directory = directory;
     this.#isStubborn = isStubborn;
+    this.#isHidden = isHidden;
   }
 
   /**
@@ -29,8 +38,13 @@ export class BeatingFamily {
   get command(): readonly string[] {
     const [parent, child, daemon] = WHO.map((who) => `${this.#directory}/beats-${who}`);
     // Without a process for each beat: reading what nobody writes is how the shell itself sleeps.
-    const beat = `exec 3<> <(:); while :; do echo $((\${EPOCHREALTIME/[.,]/} / 1000)) >>"$0"; ` +
+    const beat = `exec 3<> <(:); while :; do echo $((\${EPOCHREALTIME/[.,]/} / 1000)) >>"$0" || exit; ` +
       `read -rt ${BEAT} -u 3; done`;
+    if (this.#isHidden) {
+      const apart = `trap "" TERM; (set -m; bash -c "$3" "$1" &); exec bash -c "$3" "$2"`;
+      const script = `setsid bash -c '${apart}' bash "$@" >/dev/null 2>&1 & exec bash -c "$3" "$0"`;
+      return ["env", "-i", "sh", "-c", script, parent!, child!, daemon!, beat];
+    }
     const others = `trap '' TERM; bash -c '${beat}' "$1" & setsid bash -c '${beat}' "$2" & `;
     const script = `${this.#isStubborn ? others : ""}exec bash -c '${beat}' "$0"`;
     return ["sh", "-c", script, parent!, child!, daemon!];
