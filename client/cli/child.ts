@@ -42,7 +42,7 @@ export class Child {
   readonly #undecided = new Set<NodeJS.Signals>();
   #hasEnded = false;
   /** The family at the last search, with the start of each: it includes orphans that have lost the mark. */
-  #known: ReadonlyMap<number, number> | undefined;
+  #known = new Map<number, number>();
 
   /** Resolves to the exit code when the command has ended or could not be started. Never rejects. */
   readonly ended: Promise<number>;
@@ -107,14 +107,12 @@ export class Child {
   /** Sends a signal to the command and all that it started. */
   signalFamily(signal: NodeJS.Signals): void {
     const { session } = this;
-    if (session !== undefined) {
-      // Children are found by their parents, so these live until the first search. KILL cannot wait for it.
-      if (!this.#known && signal === "SIGKILL") send(-session, "SIGSTOP");
-      if (!this.#known) this.#family();
-      // Signals the group first, in a single step: no new process can escape that.
-      send(-session, signal);
-    }
-    for (const { pid, group } of this.#family()) if (group !== session) send(pid, signal);
+    // Children are found by their parents, so these live until after the search. KILL cannot wait for it.
+    if (session !== undefined && signal === "SIGKILL") send(-session, "SIGSTOP");
+    const family = this.#family();
+    // Signals the group first, in a single step: no new process can escape that.
+    if (session !== undefined) send(-session, signal);
+    for (const { pid, group } of family) if (group !== session) send(pid, signal);
   }
 
   /** The remaining processes of the command and all that it started. */
@@ -132,7 +130,7 @@ export class Child {
       return isLeft ? [{ pid: child, group: this.#hasOwnSession ? child : 0 }] : [];
     }
     const isRoot = ({ pid, session, startedAt }: ProcessRow) =>
-      (pid === child && !this.#hasEnded) || session === this.session || this.#known?.get(pid) === startedAt ||
+      (pid === child && !this.#hasEnded) || session === this.session || this.#known.get(pid) === startedAt ||
       hasVariable(pid, this.#mark);
     const family = familyOf(rows, isRoot).filter(({ pid }) => pid !== process.pid);
     this.#known = new Map(family.map(({ pid, startedAt }) => [pid, startedAt]));
@@ -342,7 +340,8 @@ export function parseStat(line: string): ProcessRow | undefined {
   const [, pid, program = "", state = "", numbers = ""] = /^(\d+) \((.*)\) (\S) (.*)$/s.exec(line) ?? [];
   if (pid === undefined) return undefined;
   const [parent = 0, group = 0, session = 0, terminal = 0, ...more] = numbers.split(" ").map(Number);
-  const isZombie = "ZX".includes(state);
+  // The state is that of the first thread: others may go on after its pthread_exit(3).
+  const isZombie = "ZX".includes(state) && (more[12] ?? 1) <= 1;
   return { pid: Number(pid), program, parent, group, session, terminal, startedAt: more[14] ?? 0, isZombie };
 }
 

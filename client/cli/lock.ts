@@ -79,15 +79,23 @@ export async function lead(words: Words): Promise<number> {
     await withClientOf(servers, connectOptions(plan, signals), async (client) => {
       signals.waiting.throwIfAborted();
       const patience = setTimeout(() => void tellHolder(client, [name]), PATIENCE_MS);
-      onAbort(signals.waiting, () => {
+      let isLeading = false;
+      const leaveIfTold = () => {
+        // The command may have ended while its family still needs the lock.
+        if (isLeading || !signals.waiting.aborted) return;
         ending.abort();
         // The daemon then needs no cancel, and no answer is awaited.
         void client.close();
-      });
+      };
+      onAbort(signals.waiting, leaveIfTold);
       void tellRefusals(client.status());
       await client.lead(name, { value, labels, signal: ending.signal }, async ({ lock }) => {
         clearTimeout(patience);
-        const code = await runHolding({ client, lock, plan, command, servers, signals });
+        isLeading = true;
+        const code = await runHolding({ client, lock, plan, command, servers, signals }).finally(() => {
+          isLeading = false;
+          leaveIfTold();
+        });
         exitCode = code ?? EXIT_CODES.unreachable;
         if (code === undefined || signals.haveEnded(code) || NOT_RUN.has(code)) return ending.abort();
         if (lock.signal.aborted) return;

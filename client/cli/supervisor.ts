@@ -187,7 +187,7 @@ export class Supervisor {
 /** How often the watchdog tries to kill processes that do not end, ten times a second. */
 const KILLS_MAX = 20;
 /**
- * How long before KILL the watchdog searches for the family for the last time: milliseconds, a multiple of
+ * For how long before KILL is due the watchdog does not search for the family: milliseconds, a multiple of
  * ten. This is long enough for a search on a busy machine, and too short for the system to reuse a process
  * id.
  */
@@ -208,7 +208,8 @@ const LAST_LOOK_MS = 1_000;
  *
  * Times are hundredths of a second. KILL is a point in time, counted from the start of the machine. On a busy
  * machine each step before it (reading a line, starting a program, finding the family) takes tens of
- * milliseconds, which would add up. At that time the family is killed without starting any program.
+ * milliseconds, which would add up. At that time the family is stopped without starting any program, and
+ * killed after one more search.
  *
  * `look` finds the same family as {@link Child} does, and like it before any parent is ended. `seenPID` is
  * the last round in which that process belonged to it. With a signal, the marked processes get that at once.
@@ -233,8 +234,8 @@ look() {
     : $((seen$pid = round))
     if [ -n "$1" ]; then kill -s "$1" "$pid"; fi
   done
-  # For each process but zombies: "/proc/PID/stat:) STATE PARENT GROUP SESSION".
-  rows=$(grep -soE '[)] [A-Wt]( [0-9]+){3}' /proc/[0-9]*/stat)
+  # "/proc/PID/stat:) STATE PARENT GROUP SESSION" for each process; for a zombie only if it has more threads.
+  rows=$(grep -soE '[)] ([A-Wt]( [0-9]+){3}|Z( -?[0-9]+){16} ([2-9]|1[0-9]))' /proc/[0-9]*/stat)
   if [ -z "$rows" ]; then return; fi
   : $((seen$group = round))
   last=$round round=$((round + 1)) family= grew=yes
@@ -269,15 +270,16 @@ finish() {
       if [ "$left" -gt 20 ]; then sleep 0.1; fi
       if [ "$left" -gt ${LAST_LOOK_MS / 10} ]; then look; fi
     done
-  else
-    hit STOP
-    look STOP
   fi
+  hit STOP
+  look STOP
   kills=${KILLS_MAX}
   hit KILL
   look
   while [ "$kills" -gt 0 ] && hit KILL; do kills=$((kills - 1)); sleep 0.1; look; done
-  if [ "$ended" = yes ] && [ -z "$asked" ]; then echo "distrilock: $1, the command was ended" >&2; fi
+  # The release waits for this shell, which must not wait for the reader of the message.
+  exec >&2
+  if [ "$ended" = yes ] && [ -z "$asked" ]; then echo "distrilock: $1, the command was ended" & fi
   exit
 }
 while :; do
@@ -285,13 +287,18 @@ while :; do
   case $? in
     0) ;;
     1) finish 'the process that kept the lock is gone' ;;
-    124 | 137) finish 'the process that keeps the lock stood still' ;;
+    124 | 137)
+      # After an "ask" it keeps track of the family: the id of one that has ended may be used again.
+      clock
+      if [ -n "$asked" ] && [ $((killat - now)) -gt ${2 * LAST_LOOK_MS / 10} ]; then look; continue; fi
+      finish 'the process that keeps the lock stood still'
+      ;;
     # There is no such program here: what is left is to wait for the end of the input.
     *) limit=; timed=no; continue ;;
   esac
   case $line in
     done) exit ;;
-    ask) asked=yes; echo yours 2>/dev/null ;;
+    ask) asked=yes; if [ "$timed" = yes ]; then look; fi; echo yours 2>/dev/null ;;
     command*) family=\${line#command }; : $((seen$family = round)) ;;
     group*) group=\${line#group } ;;
     *)
@@ -384,7 +391,7 @@ export class Watchdog {
   expire(ms: number): Promise<boolean> {
     this.#isExpired = true;
     this.#say("ask");
-    this.#endAfter(ms - LAST_LOOK_MS, ms);
+    this.#endAfter(Math.min(ms - LAST_LOOK_MS, LAST_LOOK_MS / 2), ms);
     return this.#isOursToAsk;
   }
 

@@ -1,6 +1,7 @@
 // The command of `distrilock lock` and all that it started is gone before its lock is somebody else's. Both
 // ends write down the time of one clock: the family its last beat, the daemon its next grant.
 import { equal, match, ok } from "node:assert/strict";
+import { allProcesses, type ProcessRow } from "../../client/cli/child.ts";
 import { type Client, connect } from "../../client/mod.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
 import { BeatingFamily } from "../support/beating_family.ts";
@@ -33,6 +34,8 @@ const KINDS = {
 } as const;
 
 interface LossOptions {
+  /** Default: `lock`. */
+  readonly verb?: string;
   readonly options: readonly string[];
   readonly heartbeat?: string;
   /** See {@link BeatingFamily}. Default true. */
@@ -51,7 +54,7 @@ interface LossOptions {
 
 function loss(
   name: string,
-  { options, heartbeat = "500ms", flags = [], isElsewhere, isBusy, isNested, ...kind }: LossOptions,
+  { verb, options, heartbeat = "500ms", flags = [], isElsewhere, isBusy, isNested, ...kind }: LossOptions,
   play: (stage: Loss) => Promise<number | void>,
 ): void {
   Deno.test(name, async () => {
@@ -67,7 +70,7 @@ function loss(
     const through = `distrilock://127.0.0.1:${relay.port}`;
     const inner = ["lock", "inner", "--grace", "60s", "--kill-after", "20s", "--"];
     const words = [
-      "lock",
+      verb ?? "lock",
       "job",
       ...options,
       "--",
@@ -196,6 +199,34 @@ for (const killAfter of ["1s", "0"]) {
     });
   }
 }
+
+/** Waits until the command itself has been ended, while the rest of its family goes on. */
+async function orphaned({ command }: Loss): Promise<void> {
+  const isCommand = ({ parent, program }: ProcessRow) => parent === command.pid && program === "bash";
+  await eventually("the parent has ended", () => !allProcesses()?.some(isCommand));
+}
+
+const SLOW_END = { options: ["--grace", "6s", "--kill-after", "3s"], isHidden: true };
+loss("[I-13] lock is killed after its TERM has made orphans: a shell ends them", SLOW_END, async (stage) => {
+  stage.relay.desert();
+  await orphaned(stage);
+  stage.command.kill("SIGKILL");
+  return await inherits(stage);
+});
+
+const LEADER = { ...SLOW_END, verb: "lead", flags: ["--drain-timeout", "4s"], isElsewhere: true };
+loss(
+  "[I-13] lead is told to end while it ends a family: it leads until that is gone",
+  LEADER,
+  async (stage) => {
+    await drain(stage.daemon);
+    await orphaned(stage);
+    stage.command.kill("SIGTERM");
+    const inheritedMs = await inherits(stage);
+    equal(await codeOf(stage), 143);
+    return inheritedMs;
+  },
+);
 
 const NESTED = { ...KINDS.grace, isNested: true };
 loss(

@@ -85,14 +85,32 @@ scene(
   },
 );
 
+/** Runs a program whose messages go to a full pipe, like a terminal after Ctrl-S. */
+const FULL_PIPE =
+  'mkfifo "$0"; exec 2<>"$0"; dd if=/dev/zero of="$0" oflag=nonblock status=none 2>/dev/null; exec "$@"';
+
+scene("a guard whose message is not read keeps no lock", async ({ client, directory, lock }) => {
+  const before = ["sh", "-c", FULL_PIPE, `${directory}/messages`];
+  const script = "exec 2>/dev/null; trap 'echo asked; exit' TERM; echo ready; sleep 20 & wait";
+  const command = lock(["job", "--grace", "3s", "--kill-after", "1s", "--", "sh", "-c", script], { before });
+  await eventually("it runs", () => command.output === "ready\n");
+  await using messages = await Deno.open(`${directory}/messages`);
+  command.kill("SIGSTOP");
+  await eventually("the guard ends it", () => command.output === "ready\nasked\n");
+  command.kill("SIGCONT");
+  try {
+    await within("the lock", client.acquire("job"));
+  } finally {
+    await messages.read(new Uint8Array(65_536));
+  }
+  equal(await codeOf(command), 76);
+});
+
 scene("a reader of messages that stands still stops neither lock nor its command", async (stage) => {
   const { client, daemon, directory } = stage;
   const relay = await Relay.open(daemon.tcpPort);
   const { port } = relay;
-  // A full pipe, like a terminal after Ctrl-S.
-  const full =
-    'mkfifo "$0"; exec 2<>"$0"; dd if=/dev/zero of="$0" oflag=nonblock status=none 2>/dev/null; exec "$@"';
-  const before = ["sh", "-c", full, `${directory}/messages`];
+  const before = ["sh", "-c", FULL_PIPE, `${directory}/messages`];
   const words = ["lock", "job", "--grace", "20s", "--", "cat"];
   await using command = startCommand(`distrilock://127.0.0.1:${port}`, words, { before });
   const holder = async () => (await client.who("job")).held[0];

@@ -325,6 +325,15 @@ scene(
   },
 );
 
+scene("[I-13] the guard ends what is started just before its KILL", async ({ a, lock }) => {
+  const script = `trap 'env -i setsid sh -c "sleep 5; echo left"' TERM; echo ready; ${LOOP}`;
+  const command = lock(a, "--kill-after", "900ms", "--", "sh", "-c", script);
+  await printed(command, "ready");
+  command.kill("SIGKILL");
+  await codeOf(command);
+  equal(command.output, "ready\n");
+});
+
 scene("a command under two locks is told of the inner one only", async ({ a }) => {
   const inner = commandWords(["lock", "inner", "--", "sh", "-c", "env | grep ^DISTRILOCK"]);
   const outer = ["lock", "outer", "--slots", "2", "--max-hold", "1h", "--", ...inner];

@@ -60,6 +60,10 @@ Deno.test("parseStat reads a line whatever the program is called", () => {
   equal(parseStat(""), undefined);
 });
 
+Deno.test("[I-13] a process whose first thread has ended is no zombie while it has another", () => {
+  equal(parseStat("12 (job) Z 3 4 5 0 -1 0 0 0 0 0 0 0 0 0 20 0 2 0 8 9")?.isZombie, false);
+});
+
 Deno.test("familyOf finds all descendants in any order, and no zombies", () => {
   const rows = [
     row(9, 8),
