@@ -28,6 +28,9 @@ import type {
 } from "./protocol/messages.ts";
 import type { OpenTransport, Renewer, Transport, TransportEvents } from "./transport/transport.ts";
 
+/** How the error of a connection that failed begins. */
+export const BROKEN = "Cannot go on with the connection";
+
 /** Listens to a connection. Neither method may throw. */
 export interface ConnectionListener {
   /** Handles a message. */
@@ -142,7 +145,7 @@ export class Connection implements TransportEvents {
 
   #break(why: string, more: { readonly code?: ErrorCode; readonly cause?: unknown } = {}): void {
     if (this.#isOver) return;
-    this.#error = new ConnectionError(`Cannot go on with the connection: ${why}`, more);
+    this.#error = new ConnectionError(`${BROKEN}: ${why}`, more);
     this.close();
     this.#listener.onBroken(this, this.#error);
   }

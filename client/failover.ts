@@ -23,6 +23,7 @@
 import { abortingWith, onAbort } from "./abort.ts";
 import type { Dial } from "./address.ts";
 import { type Clock, keepingAlive } from "./clock.ts";
+import { BROKEN } from "./connection.ts";
 import { ConnectionError, LockError } from "./errors.ts";
 import { STOP_MS_MAX } from "./lease.ts";
 import type { Lock } from "./lock.ts";
@@ -418,7 +419,7 @@ export class Failover implements SessionEvents {
     if (session.end !== undefined) this.onEnded(session, session.end);
     else if (session.isDraining) this.onDraining(session, 0);
     else if (!session.isConnected) {
-      this.onDetached(session, new ConnectionError("Cannot go on with the connection"));
+      this.onDetached(session, new ConnectionError(BROKEN));
     }
   }
 
@@ -757,7 +758,7 @@ export function refusal(address: URL, error: unknown): ConnectionError {
   // The program's function for the access key may throw anything.
   const { code, name, message = String(error) } = Object(error);
   // An attempt on several IP addresses of one name fails with an error that has a code but no text.
-  const why = message === "" ? String(code ?? name) : message;
+  const why = String(message || (code ?? name)).replace(`${BROKEN}: `, "");
   // The connection ended before there was a session, and the server gave no reason.
   const isSilent = error instanceof ConnectionError && code === "SESSION_GONE";
   const advice = isSilent && address.protocol === "distrilock:"

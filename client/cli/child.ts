@@ -183,7 +183,7 @@ export function exitCodeOfSignal(signal: NodeJS.Signals): number {
  * `kill` method of a child. On Deno that works only once, and any later end of the command is reported as a
  * death by that signal.
  */
-function send(pid: number | undefined, signal: NodeJS.Signals | 0): boolean {
+export function send(pid: number | undefined, signal: NodeJS.Signals | 0): boolean {
   if (pid === undefined) return false;
   try {
     process.kill(pid, signal);

@@ -22,7 +22,7 @@ import { readFileSync } from "node:fs";
 import type { Clock } from "../clock.ts";
 import { withoutMargin } from "../lease.ts";
 import type { Lock } from "../lock.ts";
-import { type Child, searchPath } from "./child.ts";
+import { type Child, searchPath, send } from "./child.ts";
 import type { LockTimes } from "./lock_options.ts";
 import { tell } from "./output.ts";
 
@@ -398,9 +398,10 @@ export class Watchdog {
   /** Stops the watchdog without ending the family. Resolves when it has ended. */
   async stop(): Promise<void> {
     if (this.#isOver) return;
+    this.#say("done");
     this.#isOver = true;
     this.#process.ref();
-    this.#process.stdin?.end("done\n");
+    this.#process.stdin?.end();
     await this.#ended;
   }
 
@@ -412,7 +413,11 @@ export class Watchdog {
   }
 
   #say(line: string): void {
-    if (!this.#isOver) this.#process.stdin?.write(line + "\n");
+    const { pid, stdin } = this.#process;
+    if (this.#isOver || pid === undefined) return;
+    stdin?.write(line + "\n");
+    // If somebody has stopped it, it guards nothing, and its answer or its end would be awaited for ever.
+    send(-pid, "SIGCONT");
   }
 
   #fail(why: string): void {

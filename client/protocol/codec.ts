@@ -284,7 +284,7 @@ const CHECKS = {
   },
   profile: (value, field) => readObject<ClientProfile>(PROFILE, value, field),
   pid: integer(1, Number.MAX_SAFE_INTEGER),
-  grace: integer(0, LIFE_MS_MAX),
+  grace: integer(0, LIFE_MS_MAX, " (milliseconds)"),
   resume: (value, field) => readObject<Resume>(RESUME, value, field),
   session: text(SESSION_WORD_BYTES_MAX),
   secret(value, field) {
@@ -314,8 +314,8 @@ const CHECKS = {
     if (mode !== undefined) return mode;
     throw new FieldFault(field, `${shown(value)} is none of ${MODES.join(" ")} shared update exclusive`);
   },
-  wait: integer(0, WAIT_MS_MAX),
-  life: integer(LIFE_MS_MIN, LIFE_MS_MAX),
+  wait: integer(0, WAIT_MS_MAX, " (milliseconds)"),
+  life: integer(LIFE_MS_MIN, LIFE_MS_MAX, " (milliseconds)"),
   owner(value, field) {
     if (value === "") throw new FieldFault(field, "it is empty");
     return readWord(value, field);
@@ -374,10 +374,10 @@ function readObject<T>(reader: Reader, value: unknown, field: string): T {
   return value as T;
 }
 
-function integer(min: number, max: number): (value: unknown, field: string) => number {
+function integer(min: number, max: number, unit = ""): (value: unknown, field: string) => number {
   return (value, field) => {
     if (isWithin(value, min, max)) return value;
-    throw new FieldFault(field, `${shown(value)} is not an integer from ${min} to ${max}`);
+    throw new FieldFault(field, `${shown(value)} is not an integer from ${min} to ${max}${unit}`);
   };
 }
 

@@ -1,7 +1,7 @@
 // The command of `distrilock lock` and all that it started is gone before its lock is somebody else's. Both
 // ends write down the time of one clock: the family its last beat, the daemon its next grant.
 import { equal, match, ok } from "node:assert/strict";
-import { allProcesses, type ProcessRow } from "../../client/cli/child.ts";
+import { allProcesses, type ProcessRow, send } from "../../client/cli/child.ts";
 import { type Client, connect } from "../../client/mod.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
 import { BeatingFamily } from "../support/beating_family.ts";
@@ -79,7 +79,7 @@ function loss(
     ];
     const environment = isBusy ? { PATH: slowPath(directory.path) } : {};
     const command = stack.use(startCommand(through, words, { environment }));
-    await eventually("the family lives", () => family.isBorn);
+    await eventually("the family lives", () => family.isBorn && family.isLeft);
     const heir = stack.use(await connect(heirs.url, { name: "heir" }));
     const restart = async () => {
       await daemon[Symbol.asyncDispose]();
@@ -93,8 +93,8 @@ function loss(
         `the family lived until ${lastBeatMs}, the lock was the heir's from ${inheritedMs}`,
       );
     }
-    // Nobody of it comes back.
-    await new Promise((resolve) => setTimeout(resolve, 100));
+    // One that is only stopped does not beat either.
+    await eventually("no process of the family is left", () => !family.isLeft);
     equal(family.lastBeatMs, lastBeatMs);
   });
 }
@@ -198,6 +198,18 @@ for (const killAfter of ["1s", "0"]) {
       return await inherits(stage);
     });
   }
+}
+
+for (const [end, code] of [["a cut", 76], ["SIGTERM", 143]] as const) {
+  const options = { ...KINDS.grace, isStubborn: false };
+  loss(`lock ends after ${end}, though the shell that guards it was stopped`, options, async (stage) => {
+    const isGuard = ({ parent, program }: ProcessRow) => parent === stage.command.pid && program === "sh";
+    const { pid } = allProcesses()!.find(isGuard)!;
+    Deno.kill(pid, "SIGSTOP");
+    if (end === "a cut") stage.relay.desert();
+    else stage.command.kill(end);
+    equal(await codeOf(stage).finally(() => send(pid, "SIGCONT")), code);
+  });
 }
 
 /** Waits until the command itself has been ended, while the rest of its family goes on. */

@@ -176,12 +176,27 @@ Deno.test("the log says why a directory fails, with the path that clients are no
   await using daemon = await startDaemonProcess(directory);
   await using client = await connect(daemon.url);
   Deno.removeSync(directory, { recursive: true });
-  await rejects(client.acquire("a"), { code: "STORE_UNAVAILABLE", message: "Cannot open a.lck: ENOENT" });
+  const why = "ENOENT; if its directory was removed, restart the daemon";
+  await rejects(client.acquire("a"), { code: "STORE_UNAVAILABLE", message: `Cannot open a.lck: ${why}` });
   const line = await eventually(
     "it is logged",
     () => daemon.log.find(({ event }) => event === "directory.failed"),
   );
-  equal(line.error, `Cannot open ${directory}/a.lck: ENOENT`);
+  equal(line.error, `Cannot open ${directory}/a.lck: ${why}`);
+});
+
+Deno.test("a wrong port, and a time with a unit, are told with what is wanted instead", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path);
+  const wrong = `distrilock://127.0.0.1:${daemon.httpPort}`;
+  await rejects(connect(wrong), {
+    message: `Cannot connect to ${wrong}: Cannot read the request: this port speaks HTTP; ` +
+      `TCP clients are served on port ${daemon.tcpPort}`,
+  });
+  await using client = await connect(daemon.url);
+  for (const field of ["wait", "ttl", "maxHold", "atLeast"]) {
+    await rejects(client.acquire("a", { [field]: "5s" }), /"5s" is not an integer .* \(milliseconds\)$/);
+  }
 });
 
 Deno.test("[P-36] another daemon of the directory tells no end of a lock, which renewals would make wrong", async () => {

@@ -4,6 +4,7 @@
  *
  * @module
  */
+import { allProcesses } from "../../client/cli/child.ts";
 
 /** How often one says that it lives, in seconds. */
 const BEAT = "0.02";
@@ -62,6 +63,19 @@ export class BeatingFamily {
   /** When the last one of them said that it lives, in milliseconds since 1970. */
   get lastBeatMs(): number {
     return Math.max(...this.#members.map((who) => this.#beats(who).at(-1) ?? 0));
+  }
+
+  /** Whether a process of theirs exists, be it one that is stopped. */
+  get isLeft(): boolean {
+    return allProcesses()!.some(({ pid, program }) => {
+      try {
+        return program === "bash" &&
+          Deno.readTextFileSync(`/proc/${pid}/cmdline`).includes(`${this.#directory}/beats-`);
+      } catch {
+        // It has ended meanwhile.
+        return false;
+      }
+    });
   }
 
   #beats(who: string): number[] {

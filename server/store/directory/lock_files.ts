@@ -203,7 +203,8 @@ export class LockFiles {
       if (fd === -ERRNO.EEXIST) continue;
       this.#note(file.path, -fd);
       if (file.created || (keepFiles && !this.#forbidden.has(file.path))) this.cannotMake = errnoText(-fd);
-      return unavailable(`Cannot open ${file.path}: ${errnoText(-fd)}`);
+      const hint = fd === -ERRNO.ENOENT ? "; if its directory was removed, restart the daemon" : "";
+      return unavailable(`Cannot open ${file.path}: ${errnoText(-fd)}${hint}`);
     }
     return unavailable(`Cannot open ${file.path}: it is made and removed all the time`);
   }
