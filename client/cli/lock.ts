@@ -485,6 +485,12 @@ async function runGuarded(
     const leftMs = lock.remaining() - times.leadMs;
     if (leftMs !== Infinity) await watchdog.arm(leftMs);
     signals.waiting.throwIfAborted();
+    // It may have been suspended since the grant, too.
+    if (lock.remaining() <= times.leadMs) {
+      tell(`Cannot be sure of the lock any longer: ${run.plan.command[0]} is not started`);
+      await Promise.all([watchdog.stop(), inTime(lock[Symbol.asyncDispose]())]);
+      return EXIT_CODES.lost;
+    }
     const child = start();
     watchdog.watch(child);
     const supervisor = new Supervisor({ lock, child, watchdog, clock: RUNTIME_CLOCK, tell, ...times });

@@ -70,8 +70,8 @@ export class Supervisor {
   #mustEndMs = Infinity;
   /** About when the lock takes `maxHoldMs` for over. */
   readonly #heldUntilMs: number;
-  /** The end of the guaranteed time, by the last check. */
-  #certainUntilMs = Infinity;
+  /** The end of the guaranteed time, by the last check. A lock that is lost before the first has none. */
+  #certainUntilMs = -Infinity;
   #killsUntilMs = Infinity;
   #disarm = () => {};
   #disarmKill = () => {};

@@ -250,6 +250,38 @@ loss(
   },
 );
 
+/** Stops the process that loads it, when that has started its first guard. */
+const PAUSE = `
+const { prototype } = require("node:child_process").ChildProcess;
+const { unref } = prototype;
+prototype.unref = function () {
+  prototype.unref = unref;
+  require("node:fs").writeSync(1, "stopped\\n");
+  process.kill(process.pid, "SIGSTOP");
+  this.unref();
+};`;
+
+for (const verb of ["lock", "lead"]) {
+  Deno.test(`[I-13] ${verb} starts no command under a lock that it has lost since the grant`, async () => {
+    using directory = temporaryDirectory();
+    await using daemon = await startDaemonProcess(directory.path, ["--heartbeat", KINDS.grace.heartbeat]);
+    Deno.writeTextFileSync(`${directory.path}/pause.cjs`, PAUSE);
+    const environment = { NODE_OPTIONS: `--require ${directory.path}/pause.cjs` };
+    // The attempt to start it shows, however soon a real command would be killed.
+    const words = [verb, "job", ...KINDS.grace.options, "--", "/nowhere"];
+    await using command = startCommand(daemon.url, words, { environment });
+    await eventually("it is stopped", () => command.output === "stopped\n");
+    await using heir = await connect(daemon.url);
+    const lock = await within("the lock of the lost", heir.acquire("job"), LOSS_MS);
+    command.kill("SIGCONT");
+    await eventually("it has decided", () => command.errors.includes("/nowhere"));
+    match(command.errors, /Cannot be sure of the lock any longer: \/nowhere is not started/);
+    await lock.release();
+    // A leader tries it in its next term.
+    equal((await within("the end", command.status, LOSS_MS)).code, verb === "lock" ? 76 : 127);
+  });
+}
+
 Deno.test("lock says why it ends its command when the daemon that is left refuses the access key", async () => {
   using directory = temporaryDirectory();
   await using stack = new AsyncDisposableStack();
