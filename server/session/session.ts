@@ -80,6 +80,8 @@ export class Session implements Timed {
   endedWhy: string | undefined = undefined;
   /** Set while it has unanswered releases of all locks. */
   releasing: Releasing | undefined;
+  /** The ids of unanswered converts that would wait, but are only tried because of a drain. */
+  triedConverts: Set<number> | undefined;
   /** The rights of its client. */
   access: Access;
   /** The listener of its connection; undefined unless it is open. */
@@ -297,6 +299,7 @@ export class Session implements Timed {
   #convert({ id: request, lock, mode, wait = Infinity }: Checked<"convert">, now: number): void {
     // A draining daemon waits for its holders, so no new request may wait.
     const waitMs = this.#sessions.draining && !this.#sessions.staysToTheEnd(this) ? 0 : wait;
+    if (waitMs < wait) (this.triedConverts ??= new Set()).add(request);
     const command = { session: this.id, request, lock, mode, waitMs };
     this.#sessions.observer?.converts(command, now);
     this.#sessions.store.convert(command, now);

@@ -341,10 +341,21 @@ export class Sessions {
   /** Passes an effect of the store to its session. */
   readonly deliver = (effect: StoreEffect): void => {
     if (effect.type === "session-gone") return this.#lose(effect);
+    const session = this.#sessions.get(effect.session);
+    const wouldWait = "request" in effect && session?.triedConverts?.delete(effect.request);
+    if (wouldWait && effect.type === "refused" && effect.code === "BUSY") {
+      const message = "Cannot wait for the conversion: the daemon leaves service";
+      effect = {
+        type: "refused",
+        session: effect.session,
+        request: effect.request,
+        code: "DRAINING",
+        message,
+      };
+    }
     this.observer?.told(effect, this.#commandMs ?? this.clock.now());
     if (effect.type === "broken") this.audit("lock.broken", breakRecord(effect));
     // A session that ended before a late effect needs no answer.
-    const session = this.#sessions.get(effect.session);
     if (!session) return;
     this.watches.tellAll(session.id);
     if ("request" in effect) {

@@ -165,6 +165,19 @@ rule("[P-51] a waiter is told that the daemon leaves before its request is refus
   equal((await waiter.hear()).error.code, "DRAINING");
 });
 
+rule("[P-51] during a drain a convert is done if it need not wait, and else refused", async ({ connect }) => {
+  const [reader, writer] = [await connect(), await connect()];
+  for (const peer of [reader, writer]) await peer.ask({ id: 2, op: "acquire", name: "a", mode: "PR" });
+  await reader.ask({ id: 3, op: "drain" });
+  for (const peer of [reader, writer]) equal((await peer.hear()).push, "draining");
+  const convert = (id: number, wait?: number) => writer.ask({ id, op: "convert", lock: 2, mode: "EX", wait });
+  equal((await convert(3)).error.code, "DRAINING");
+  equal((await convert(4, 5_000)).error.code, "DRAINING");
+  equal((await convert(5, 0)).error.code, "BUSY");
+  await reader.ask({ id: 4, op: "release", lock: 2 });
+  equal((await convert(6)).mode, "EX");
+});
+
 async function isRefused(port: number): Promise<boolean> {
   try {
     (await Deno.connect({ port })).close();
