@@ -22,7 +22,6 @@ import type {
   NameState,
   Operation,
   Party,
-  Resume,
   SessionState,
 } from "./protocol/messages.ts";
 import type { Session } from "./session.ts";
@@ -354,9 +353,9 @@ export class Client extends Requester implements AsyncDisposable {
     return this.#failover.hello.session;
   }
 
-  /** @internal Lets another process resume the session of a lock; undefined without a grace. */
-  identityOf({ session }: Lock): Resume | undefined {
-    return this.#failover.sessions.find(({ hello }) => hello.session === session)?.identity;
+  /** @internal Returns the session of a lock; undefined when that has ended. */
+  sessionOf({ session }: Lock): Pick<Session, "identity" | "guaranteedMs"> | undefined {
+    return this.#failover.sessions.find(({ hello }) => hello.session === session);
   }
 
   /**

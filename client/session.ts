@@ -178,6 +178,11 @@ export class Session implements ConnectionListener, LockSession {
     return this.#connection?.renewer;
   }
 
+  /** The longest time for which a sign of life guarantees the locks, in milliseconds. */
+  get guaranteedMs(): number {
+    return Math.min(this.#lease?.renewedLifeMs ?? Infinity, this.#validity?.renewedLifeMs ?? Infinity);
+  }
+
   remainingMs(): number {
     return this.#end === undefined ? this.#lease?.remainingMs() ?? Infinity : 0;
   }

@@ -98,7 +98,7 @@ async function take(
 /** Formats the key and the lock as variables, for shells, systemd and CI systems alike. */
 function keyText(client: Client, lock: Lock): string {
   const { names, tokens, slots } = lock;
-  const identity = client.identityOf(lock);
+  const identity = client.sessionOf(lock)?.identity;
   if (identity === undefined) throw new ConnectionError("Cannot keep the lock: its session has just ended");
   const variables = {
     DISTRILOCK_KEY: `${identity.session}.${identity.secret}`,

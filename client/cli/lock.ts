@@ -19,6 +19,7 @@ import { RUNTIME_CLOCK } from "../clock.ts";
 import { isSettledFirst } from "../connection.ts";
 import { ConnectionError, LockError, LockLostError } from "../errors.ts";
 import { LASTING_CODES, shownAddress } from "../failover.ts";
+import { withoutMargin } from "../lease.ts";
 import type { Lock } from "../lock.ts";
 import { textFault } from "../protocol/text.ts";
 import type { StatusStream } from "../watch.ts";
@@ -203,9 +204,13 @@ async function runHolding(run: HeldRun): Promise<number | undefined> {
   const { client, lock, plan, command, servers, signals } = run;
   // A signal may arrive after the grant, when there is no command yet to receive it.
   signals.waiting.throwIfAborted();
-  const times = fittedTimes(lock, plan);
-  if (plan.onLost !== "ignore" && lock.held && !isCertainEnough(lock, times, client.grace)) {
-    await lock.release();
+  // Not `lock.remaining()`: after a pause of this process that is short, whatever the server gives.
+  const { ttlMs = Infinity, maxHoldMs = Infinity } = plan.times;
+  const lifeMs = Math.min(client.sessionOf(lock)?.guaranteedMs ?? Infinity, ttlMs, maxHoldMs);
+  const guaranteedMs = withoutMargin(lifeMs);
+  const times = fittedTimes(run, guaranteedMs);
+  if (plan.onLost !== "ignore" && !isCertainEnough(run, times, guaranteedMs)) {
+    await lock[Symbol.asyncDispose]();
     return undefined;
   }
   // One for each lock, so that what runs under several is found by all of them.
@@ -394,9 +399,8 @@ function tellRefusal(error: LockError, { notAcquiredCode, isQuiet }: LockPlan): 
 }
 
 /** Shortens the times of the plan to the time for which the server guarantees the lock. */
-function fittedTimes(lock: Lock, plan: LockPlan): LockTimes {
-  const { guarantee } = lock;
-  const times = fitToGuarantee(plan.times, { guarantee, remainingMs: lock.remaining() });
+function fittedTimes({ lock: { guarantee }, plan }: HeldRun, guaranteedMs: number): LockTimes {
+  const times = fitToGuarantee(plan.times, { guarantee, guaranteedMs });
   if (times.killAfterMs < plan.times.killAfterMs && plan.onLost !== "ignore") {
     tell(
       `without a grace the lock is certain for a short time only: if the connection is lost, the command has ${
@@ -412,18 +416,17 @@ function fittedTimes(lock: Lock, plan: LockPlan): LockTimes {
  * requested.
  */
 function isCertainEnough(
-  lock: Lock,
+  { client, lock }: HeldRun,
   { graceMs, killAfterMs, leadMs }: LockTimes,
-  givenGraceMs: number,
+  guaranteedMs: number,
 ): boolean {
-  const remainingMs = lock.remaining();
-  if (givenGraceMs === 0 && graceMs > 0) {
+  if (client.grace === 0 && graceMs > 0) {
     tell(
       "the server gives no grace: when the connection is lost, the lock is free while the command is still being ended",
     );
   }
-  if (remainingMs > leadMs) return true;
-  const certain = durationText(Math.floor(remainingMs));
+  if (guaranteedMs > leadMs) return true;
+  const certain = durationText(Math.floor(guaranteedMs));
   tell(
     `Cannot keep ${lock.names.join(" ")}: the server guarantees it for ${certain} only, ` +
       `want --kill-after below ${durationText(killAfterMs)}, or a server with a greater --grace-max`,
@@ -589,7 +592,7 @@ async function release({ client, lock, plan, signals }: HeldRun, code: number): 
     if (!(error instanceof LockError)) throw error;
     const isLost = error instanceof LockLostError;
     // A lock that cannot be released ends with its session, which is closed next.
-    tell(isLost ? error.message : `Cannot release ${names}: ${error.message}`);
+    tell(isLost ? error.message : `${error.message}; ${names} is free when its session has ended`);
     return !isLost;
   } finally {
     if (!isRecorded) {

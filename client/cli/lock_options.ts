@@ -265,16 +265,16 @@ const VOUCHED_SHARE = 1 / 4;
 const HEARD_SHARE = 3 / 5;
 
 /**
- * Shortens the times of a session without a grace to the time for which the server guarantees the lock, now
- * `remainingMs`. With the full times the command would be ended in normal operation.
+ * Shortens the times of a session without a grace to the time for which the server guarantees the lock at
+ * most. With the full times the command would be ended in normal operation.
  */
 export function fitToGuarantee(
   times: LockTimes,
-  { guarantee, remainingMs }: { readonly guarantee: Guarantee; readonly remainingMs: number },
+  { guarantee, guaranteedMs }: { readonly guarantee: Guarantee; readonly guaranteedMs: number },
 ): LockTimes {
   const { graceMs, killAfterMs } = times;
   if (graceMs > 0) return times;
-  const leadMs = Math.min(times.leadMs, remainingMs * (guarantee === "local" ? HEARD_SHARE : VOUCHED_SHARE));
+  const leadMs = Math.min(times.leadMs, guaranteedMs * (guarantee === "local" ? HEARD_SHARE : VOUCHED_SHARE));
   const reserveMs = Math.min(times.leadMs - killAfterMs, leadMs / 2);
   return { ...times, leadMs, killAfterMs: Math.min(killAfterMs, Math.floor(leadMs - reserveMs)) };
 }

@@ -282,6 +282,35 @@ for (const verb of ["lock", "lead"]) {
   });
 }
 
+/** Lets the clock of the process that loads it jump, at its first acquire and at its first renewal. */
+const JUMPS = `
+const { prototype } = require("node:net").Socket;
+const [write, now] = [prototype.write, performance.now.bind(performance)];
+const jumps = new Map([["acquire", 21_000], ["renew", 40_000]]);
+let aheadMs = 0;
+performance.now = () => now() + aheadMs;
+prototype.write = function (frame, ...rest) {
+  const op = /"op":"(\\w+)"/.exec(Buffer.from(frame).toString())?.[1];
+  aheadMs += jumps.get(op) ?? 0;
+  jumps.delete(op);
+  return write.call(this, frame, ...rest);
+};`;
+
+for (const start of ["lock --grace 1m", "lock --grace 10m --ttl 1m", "lead --grace 1m"]) {
+  Deno.test(`${start} does not blame the server for a pause of its own`, async () => {
+    using directory = temporaryDirectory();
+    await using daemon = await startDaemonProcess(directory.path);
+    Deno.writeTextFileSync(`${directory.path}/jumps.cjs`, JUMPS);
+    const environment = { NODE_OPTIONS: `--require ${directory.path}/jumps.cjs` };
+    const words = [...start.split(" "), "job", "--kill-after", "25s", "--", "/nowhere"];
+    await using command = startCommand(daemon.url, words, { environment });
+    const { code } = await within("the end", command.status);
+    // The answer to a ping may come just in time for the start. A leader tries again in its next term.
+    const isLeftOut = words[0] === "lock" && command.errors.includes("/nowhere is not started");
+    equal(code, isLeftOut ? 76 : 127, command.errors);
+  });
+}
+
 Deno.test("lock says why it ends its command when the daemon that is left refuses the access key", async () => {
   using directory = temporaryDirectory();
   await using stack = new AsyncDisposableStack();

@@ -181,8 +181,8 @@ Deno.test("fitTimes always leaves time for a renewal that comes after a third", 
 
 Deno.test("[P-18] fitToGuarantee gives a command without a grace no more time than is left while all is well", () => {
   const times = fitTimes({ ...GENTLE, graceMs: 0 });
-  const fitted = (remainingMs: number, guarantee: "local" | "nfs" | "quorum" = "quorum") => {
-    const { killAfterMs, leadMs } = fitToGuarantee(times, { guarantee, remainingMs });
+  const fitted = (guaranteedMs: number, guarantee: "local" | "nfs" | "quorum" = "quorum") => {
+    const { killAfterMs, leadMs } = fitToGuarantee(times, { guarantee, guaranteedMs });
     return [killAfterMs, leadMs];
   };
   deepEqual(fitted(60_000, "nfs"), [5_000, 5_250]);
@@ -191,7 +191,7 @@ Deno.test("[P-18] fitToGuarantee gives a command without a grace no more time th
   deepEqual(fitted(9_000, "local"), [5_000, 5_250]);
   deepEqual(fitted(1_000, "local"), [350, 600]);
   const graced = fitTimes(GENTLE);
-  deepEqual(fitToGuarantee(graced, { guarantee: "quorum", remainingMs: 9_000 }), graced);
+  deepEqual(fitToGuarantee(graced, { guarantee: "quorum", guaranteedMs: 9_000 }), graced);
   const atOnce = fitTimes({ isGentle: false, graceMs: 0 });
-  deepEqual(fitToGuarantee(atOnce, { guarantee: "quorum", remainingMs: 800 }), { ...atOnce, leadMs: 200 });
+  deepEqual(fitToGuarantee(atOnce, { guarantee: "quorum", guaranteedMs: 800 }), { ...atOnce, leadMs: 200 });
 });
