@@ -114,7 +114,8 @@ for (const transport of TRANSPORTS) {
     );
     const frames = [{ id: 1, op: "hello", version: 1 }, ...requests].map((each) => JSON.stringify(each));
     using greedy = new DisposableStack();
-    for (let count = 0; count < 20; count++) {
+    let id = 1;
+    for (let count = 1; count <= 20; count++) {
       if (transport === "tcp") {
         const socket = greedy.use(await Deno.connect({ port: daemon.tcpPort }));
         for (const frame of frames) await socket.write(new TextEncoder().encode(`${frame}\n`));
@@ -122,9 +123,8 @@ for (const transport of TRANSPORTS) {
         const socket = greedy.use(await RawWebSocket.connect(daemon));
         for (const frame of frames) await socket.say(frame);
       }
+      await eventually("its locks are granted", async () => await holders(++id) === count * requests.length);
     }
-    let id = 1;
-    await eventually("all are granted", async () => await holders(++id) === 20 * requests.length);
     // The daemon finds the ends and the questions together.
     daemon.kill("SIGSTOP");
     greedy.dispose();
