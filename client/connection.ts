@@ -332,6 +332,11 @@ export class Requests {
     return Math.min(this.#readCount, this.#pending.get(id)?.place ?? Infinity);
   }
 
+  /** Whether a request is not sent yet, since the server has {@link UNREAD_MAX} others to read. */
+  isQueued(id = 0): boolean {
+    return this.#others.has(id);
+  }
+
   /** Tells the renewer of a new connection of the acquires that may be granted over it. */
   announceTo(renewer: Renewer): void {
     for (const { op, frame } of this.#pending.values()) if (op === "acquire") renewer.expect(frame!);

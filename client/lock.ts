@@ -859,10 +859,12 @@ async function endOfWait(
   const { clock, requests } = session;
   const overdue = new AbortController();
   let stop = () => {};
+  // A try has no time of its own that could be over: it waits for its turn while the server answers others.
+  // A wait does so only behind hundreds of requests, until the server has read it.
+  const awaitsTurn = wait === 0 || requests.isQueued(id);
   const look = (readBefore: number) => {
-    // A try has no time of its own that could be over: it waits for its turn while the server answers others.
-    const readCount = requests.readCount(wait === 0 ? undefined : id);
-    // The server may read thousands of requests before this one, or this process was too busy to hear it.
+    const readCount = awaitsTurn ? requests.readCount(wait === 0 ? undefined : id) : 0;
+    // The first look never ends it: this process may have been too busy to hear the answer.
     if (readCount === readBefore) overdue.abort();
     else stop = clock.after(ANSWER_MS / 2, () => look(readCount));
   };

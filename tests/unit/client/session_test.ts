@@ -1289,6 +1289,20 @@ Deno.test("[I-17] waits end in time though the server answers later requests", a
   for (const wait of waits) equal(await stateOf(wait), "rejected");
 });
 
+Deno.test("[I-17] waits end in time though the server answers an earlier request at the last moment", async () => {
+  const opened = await openClient();
+  const { client, server, clock } = opened;
+  const lock = await grantedLock(opened, "a", { mode: "PR" });
+  const verifying = lock.verify();
+  const waits = [client.acquire("b", { wait: 1_000 }), lock.convert("EX", { wait: 1_000 })];
+  for (const wait of waits) wait.catch(() => {});
+  await clock.advance(2_500);
+  server.say({ id: server.take("verify").id, ok: true, lock: lock.id, token: lock.token });
+  await verifying;
+  await clock.advance(500);
+  for (const wait of waits) equal(await stateOf(wait), "rejected");
+});
+
 const VALID_MS = 30_000;
 const SURELY_VALID_MS = 28_500;
 
