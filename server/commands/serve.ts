@@ -31,6 +31,12 @@ import { LedgerError } from "../store/directory/ledger.ts";
 const EXIT_BROKEN = 70;
 
 /**
+ * Signals within this many milliseconds count as one. A wrapper such as `deno task` or timeout(1) passes on a
+ * signal that its whole process group has got.
+ */
+export const SAME_SIGNAL_MS = 500;
+
+/**
  * Runs `distrilock serve` until the daemon has stopped. Resolves to the exit code.
  *
  * @throws {UsageError} for an invalid configuration.
@@ -65,16 +71,19 @@ export async function serve(argv: readonly string[]): Promise<number> {
     });
     audit.record("daemon.start", { version: SOFTWARE_VERSION, pid: Deno.pid });
     const notify = systemdNotifier(libc, log);
-    let isStopping = false;
+    let stoppingMs: number | undefined;
     signals.reload = () => void daemon.reload();
     signals.stop = (signal) => {
+      const now = SYSTEM_CLOCK.now();
       notify("STOPPING=1");
       log.info("daemon.signal", { signal });
       audit.record("daemon.signal", { signal });
-      // Both a shell and its terminal may send SIGHUP when they are closed.
-      if (isStopping && signal === "SIGHUP") return;
-      if (isStopping) Deno.exit(EXIT_CODES.ok);
-      isStopping = true;
+      if (stoppingMs !== undefined) {
+        // Both a shell and its terminal may send SIGHUP when they are closed.
+        if (signal === "SIGHUP" || now < stoppingMs + SAME_SIGNAL_MS) return;
+        Deno.exit(EXIT_CODES.ok);
+      }
+      stoppingMs = now;
       void daemon.drain();
     };
     // An administrator can drain the daemon as well.

@@ -1,10 +1,12 @@
 // `distrilock lock` at a terminal: Ctrl-C, Ctrl-Z and questions, as without it.
 import { doesNotMatch, equal, match, ok } from "node:assert/strict";
 import { type Client, connect } from "../../client/mod.ts";
+import { SAME_SIGNAL_MS } from "../../server/commands/serve.ts";
 import { BeatingFamily } from "../support/beating_family.ts";
 import { commandWords } from "../support/command.ts";
 import { startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";
+import { pause } from "../support/storm_players.ts";
 import { openTerminal, type Terminal, terminalMissing } from "../support/terminal.ts";
 
 const missing = terminalMissing();
@@ -184,6 +186,7 @@ scene("a daemon says in words where it serves, and what it waits for when it is 
   await lasting.acquire("lasting");
   await terminal.type("\x03");
   await shows(/Waiting until 1 lock is released, for 30s at most. Press Ctrl-C again to stop now.\r/);
+  await pause(SAME_SIGNAL_MS);
   await terminal.type("\x03");
   await client.closed;
   await terminal.type("echo code-$?\n");

@@ -1,10 +1,12 @@
 // Two daemon processes on one directory: between them there is only the kernel.
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { type Client, connect, LockLostError } from "../../client/mod.ts";
+import { SAME_SIGNAL_MS } from "../../server/commands/serve.ts";
 import { MODES } from "../../client/protocol/modes.ts";
 import { COMPATIBLE_MODES } from "../support/compatible_modes.ts";
 import { type DaemonProcess, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";
+import { pause } from "../support/storm_players.ts";
 import { startHolderProcess } from "../support/holder_process.ts";
 import { connectRaw } from "../support/raw_peer.ts";
 
@@ -190,13 +192,26 @@ scene("a second signal ends a draining daemon at once", async ({ a, clientOfA, c
   for (const count of [1, 2]) {
     a.kill("SIGTERM");
     await eventually(`signal ${count} arrived`, () => countOf(a, "daemon.signal") === count);
-    if (count === 1) equal(lock.held, true);
+    if (count === 2) break;
+    await pause(SAME_SIGNAL_MS);
+    equal(lock.held, true);
   }
   equal((await within("the exit", a.status)).code, 0);
   equal(countOf(a, "daemon.stopped"), 0);
   await clientOfA.closed;
   equal(lock.held, false);
   ok((await within("the grant", clientOfB.acquire("job"))).token > lock.token);
+});
+
+scene("a signal that comes twice at once, as through a wrapper, is one", async ({ a, clientOfA }) => {
+  const lock = await clientOfA.acquire("job");
+  // Two of one kind would be one for the kernel.
+  for (const signal of ["SIGSTOP", "SIGINT", "SIGTERM", "SIGCONT"] as const) a.kill(signal);
+  await eventually("both arrived", () => countOf(a, "daemon.signal") === 2);
+  equal(await lock.verify(), true);
+  await lock.release();
+  equal((await within("the exit", a.status)).code, 0);
+  await eventually("it has stopped in order", () => countOf(a, "daemon.stopped") === 1);
 });
 
 /** How often a daemon logged an event. */
