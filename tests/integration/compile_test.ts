@@ -1,7 +1,6 @@
 // The one file that `deno task compile` makes: it has all that it needs in it, and works where there is no
 // other runtime, no home and no network.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
-import { fileURLToPath } from "node:url";
 import { BareHost, compileProgram, compileWords } from "../support/compiled_program.ts";
 import { temporaryDirectory } from "../support/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../support/etcd_cluster.ts";
@@ -103,24 +102,33 @@ Deno.test("the compiled program is daemon and client in one file", async (test) 
   });
 });
 
-Deno.test("a first start fetches the packages that the daemon needs, and no other", async () => {
+/** Returns the packages that a command of Deno fetches when it has none. */
+async function fetchedBy(args: readonly string[]): Promise<(string | undefined)[]> {
   using directory = temporaryDirectory();
   const { success, stderr } = await new Deno.Command(Deno.execPath(), {
-    args: ["run", "-A", fileURLToPath(new URL("server/main.ts", ROOT)), "--version"],
+    args: [...args],
+    cwd: ROOT,
     env: { DENO_DIR: directory.path, NO_COLOR: "1" },
     stdout: "null",
     stderr: "piped",
   }).output();
   const text = new TextDecoder().decode(stderr);
   ok(success, text);
-  const fetched = [...text.matchAll(/^Download \S+?\/\/[^/]+\/(\S+)\/-\/\S+\.tgz$/gm)].map(([, name]) =>
-    name
-  );
-  deepEqual(fetched.toSorted(), [
-    "@bufbuild/protobuf",
-    "@connectrpc/connect",
-    "@connectrpc/connect-node",
-    "@opentelemetry/api",
-    "hono",
-  ]);
-});
+  const downloads = text.matchAll(/^Download \S+?\/\/[^/]+\/(\S+)\/-\/\S+\.tgz$/gm);
+  return [...downloads].map(([, name]) => name).toSorted();
+}
+
+// Any `deno task` fetches all packages of the project.
+for (const readme of ["README.md", "client/README.md"]) {
+  Deno.test(`the first start in ${readme} fetches the packages that the daemon needs, and no other`, async () => {
+    const text = Deno.readTextFileSync(new URL(readme, ROOT));
+    const [, words = ""] = /^npx -y deno@\S+ (.*(?:server\/main\.ts|task start))/m.exec(text) ?? [];
+    deepEqual(await fetchedBy([...words.split(" "), "--version"]), [
+      "@bufbuild/protobuf",
+      "@connectrpc/connect",
+      "@connectrpc/connect-node",
+      "@opentelemetry/api",
+      "hono",
+    ]);
+  });
+}
