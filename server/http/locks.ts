@@ -93,6 +93,8 @@ interface Entry extends HttpLock {
   /** Wakes the requests that wait for it. Waiting for `granted` would keep those whose clients have left. */
   readonly askers: Set<() => void>;
   wasGranted: boolean;
+  /** Whether a release is under way: others may have the lock before that is answered. */
+  isReleasing: boolean;
   hasEnded: boolean;
 }
 
@@ -217,6 +219,8 @@ export class HttpLocks {
 
   /** Releases a lock. Rejects with a {@link Refusal}. */
   async release(lock: HttpLock): Promise<void> {
+    const entry = this.#find(lock.id);
+    if (entry) entry.isReleasing = true;
     let isLeaving = true;
     try {
       await lock.session.ask("released", { op: "release", lock: lock.request });
@@ -225,7 +229,7 @@ export class HttpLocks {
       isLeaving = error instanceof Refusal && error.error.code === "STORE_UNAVAILABLE";
       throw error;
     } finally {
-      const entry = this.#find(lock.id);
+      if (entry) entry.isReleasing = false;
       if (entry && isLeaving) this.#forget(entry);
     }
   }
@@ -258,7 +262,7 @@ export class HttpLocks {
       throw badRequest("Cannot repeat the request: another one had that Idempotency-Key");
     }
     replay.living?.session.goOnAs(caller);
-    if (replay.living) return replay.living;
+    if (replay.living?.isReleasing === false) return replay.living;
     const message = "Cannot repeat the request: the lock that came of it has ended";
     throw new Refusal({ code: "NOT_HELD", message });
   }
@@ -301,6 +305,7 @@ export class HttpLocks {
       value: undefined,
       askers: new Set<() => void>(),
       wasGranted: false,
+      isReleasing: false,
       hasEnded: false,
     };
     // Only those that go on after a restart are above the share.

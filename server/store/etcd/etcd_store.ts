@@ -320,9 +320,11 @@ export class EtcdStore implements Store {
     const session = this.#sessions.all.get(id);
     if (!session) return this.#emit(refused(wanted, "SESSION_GONE", "Cannot lock: the session has ended"));
     this.#sessions.check(session, now);
-    const known = session.requests.get(number);
+    const found = session.requests.get(number);
+    // Others may have its names before etcd answers the release.
+    const known = found?.state === "held" && (found.isGivenUp || found.isLeaving) ? undefined : found;
     const converts = session.converting.has(number);
-    const wasUsed = number <= session.highestId || known || converts ||
+    const wasUsed = number <= session.highestId || converts || session.restoredIds.has(number) ||
       this.#mirror.sessions.get(id)?.ended.has(number);
     const refusal = wasUsed
       ? refuseRepeat(wanted, known, { converts })
@@ -675,6 +677,8 @@ export class EtcdStore implements Store {
   /** Releases a lock. Answered when etcd has done so. */
   release(command: Release): void {
     const { session, request, lock: id, hasDied, isKept = false } = command;
+    const known = this.#find(session, id);
+    if (known?.state === "held") known.isGivenUp = true;
     this.#withLock(command, "release", async (lock, reply) => {
       // The value stays marked as unfinished, since its writer is dead.
       if (hasDied) lock.openValue = undefined;
@@ -721,7 +725,7 @@ export class EtcdStore implements Store {
     };
     const released = this.#work.run(release());
     this.#countUntil(reply, released);
-    for (const lock of held) lock.releasedWithAll = released;
+    for (const lock of held) [lock.releasedWithAll, lock.isGivenUp] = [released, true];
   }
 
   /** Divides locks into groups whose keys one transaction can delete. */
@@ -860,6 +864,7 @@ export class EtcdStore implements Store {
     // An acquire that comes after its own cancel must not be granted either.
     if (!request) session.highestId = Math.max(session.highestId, target);
     if (!request) return "ended";
+    request.isGivenUp = true;
     let was: "waiting" | "held" | "ended" = request.state === "held" ? "ended" : "waiting";
     if (was === "waiting") {
       this.#withdraw(request, refused(asked, "CANCELLED", "Stopped waiting: cancelled"), { grants: false });
@@ -1499,6 +1504,7 @@ export class EtcdStore implements Store {
     // A renewal may have changed its time to live.
     const wanted = { ...known.wanted, ttlMs: value.ttlMs, waitMs };
     const request = new LocalRequest(session, wanted, now);
+    session.restoredIds.add(request.id);
     this.#used.addPromised(session.account, wanted.names.length);
     request.mode = known.place.mode;
     if (section === "w") {

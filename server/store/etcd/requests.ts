@@ -71,6 +71,8 @@ export class LocalRequest implements Timed {
   isAnswered = false;
   /** Whether its session has released it, though its names stay taken. */
   isKept = false;
+  /** Whether a release or a cancel has come for it, which may wait for its turn or for etcd. */
+  isGivenUp = false;
   /** Whether it is being released or withdrawn: changes in the cluster are then ignored. */
   isLeaving = false;
   /** The work of the `releaseAll` that releases it. */

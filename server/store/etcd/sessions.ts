@@ -87,6 +87,8 @@ export class EtcdSession {
   names = 0;
   /** The greatest id of its acquires. */
   highestId = 0;
+  /** The ids of the acquires that it has brought from another daemon. Lower ones may be new to etcd. */
+  readonly restoredIds = new Set<number>();
   /** Keys to delete as soon as etcd is reachable. */
   readonly staleKeys = new Set<string>();
   /** Deletes them. */

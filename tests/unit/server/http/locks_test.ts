@@ -158,6 +158,17 @@ Deno.test("[H-9] unsent keeps a lock that its client can ask for again", async (
   await bench.checkEmpty();
 });
 
+Deno.test("[H-9] a repetition gets no lock whose release is not answered yet", async () => {
+  using bench = new LockBench();
+  const lock = await bench.ask({ idempotencyKey: "k" }).lock;
+  bench.lines = [];
+  const released = bench.locks.release(lock);
+  await rejects(bench.ask({ idempotencyKey: "k" }).lock, refusedAs("NOT_HELD"));
+  for (const { work } of bench.lines.splice(0)) work();
+  await released;
+  await bench.checkEmpty();
+});
+
 Deno.test("[H-9] a wait goes on while one of its clients is there", async () => {
   using bench = new LockBench();
   const holder = bench.open(new Ear());

@@ -241,6 +241,50 @@ Deno.test("[P-25] [I-5] EtcdStore makes no lock of an acquire that ended before 
   await playOnStores(stage, `${ended}\na 5 EX z -> +a5\na 6 EX u -> +a6`);
 });
 
+const A = "a" as SessionId;
+/** Ways in which lock 1 of session a, with a `ttl` of 900 ms, begins to end. */
+const ENDS: Readonly<Record<string, (store: EtcdStore, stage: FakeEtcdStage) => void>> = {
+  release: (store) => store.release({ session: A, request: 2, lock: 1 }),
+  releaseAll: (store) => store.releaseAll(A, 2),
+  cancel: (store) => store.cancel(A, 2, 1),
+  ttl: (_store, stage) => {
+    stage.nowMs = 900;
+    stage.tick();
+  },
+};
+
+for (const [how, end] of Object.entries(ENDS)) {
+  for (const hasMoved of [false, true]) {
+    const when = hasMoved ? `${how}, after a move` : how;
+    Deno.test(`[P-25] [I-5] EtcdStore grants no copy of an acquire while etcd deletes its lock (${when})`, async () => {
+      await using stage = new FakeEtcdStage();
+      const [one, two] = openAtFirst(stage);
+      await playOnStores(stage, "a 1 EX x ttl 900 -> +a1");
+      const store = hasMoved ? two : one;
+      if (hasMoved) ok(await adopt(two, "d1"));
+      await stage.settle();
+      said(stage);
+      end(store, stage);
+      store.acquire({ session: A, request: 1, names: ["x"], mode: "EX", waitMs: Infinity, ttlMs: 900 }, 900);
+      await stage.settle();
+      deepEqual(said(stage).filter((each) => /^(granted|refused)/.test(each)), ["refused a1 NOT_HELD"]);
+    });
+  }
+}
+
+Deno.test("[P-25] EtcdStore repeats the grant of a wait that a release was refused for", async () => {
+  await using stage = new FakeEtcdStage();
+  await playOnStores(
+    stage,
+    `
+    b 1 EX       -> +b1
+    a 1 EX       ->
+    a off 1 as 2 -> -a2 NOT_HELD
+    b off 1      -> =b1, +a1
+    a 1 EX       -> +a1`,
+  );
+});
+
 Deno.test("[P-59] EtcdStore tells a session that was granted while nobody heard it, and that moved, of the value too", async () => {
   await using stage = new FakeEtcdStage();
   const [, two] = openAtFirst(stage);
