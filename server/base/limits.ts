@@ -225,9 +225,14 @@ export function planDescriptors(softLimit: number, limits: Pick<Limits, "connect
   return { connectionsMax, lockFilesMax: free - connectionsMax };
 }
 
+/** Returns a limit for one address that leaves a quarter of `connectionsMax` to others, up to `most`. */
+export function addressShare(connectionsMax: number, most = DEFAULT_LIMITS.connectionsPerAddressMax): number {
+  return Math.min(most, Math.ceil(connectionsMax * 3 / 4));
+}
+
 /**
  * Returns how many connections one address may have. Where descriptors have lowered `connectionsMax`, a limit
- * that kept one address from taking all still does: it leaves a quarter.
+ * that kept one address from taking all still does.
  */
 export function planAddress(
   { connectionsMax }: DescriptorPlan,
@@ -235,5 +240,5 @@ export function planAddress(
 ): number {
   const most = asked.connectionsPerAddressMax;
   const isLowered = connectionsMax < asked.connectionsMax && most < asked.connectionsMax;
-  return isLowered ? Math.min(most, Math.ceil(connectionsMax * 3 / 4)) : most;
+  return isLowered ? addressShare(connectionsMax, most) : most;
 }

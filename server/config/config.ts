@@ -6,7 +6,7 @@
  * @module
  */
 import { UsageError, Words } from "../../client/cli/command.ts";
-import { checkLimits, LIMIT_NAMES, type Limits, LimitsError } from "../base/limits.ts";
+import { addressShare, checkLimits, LIMIT_NAMES, type Limits, LimitsError } from "../base/limits.ts";
 import { clientUrl, hostName, type ManagedCluster, otherHosts } from "../managed/managed_cluster.ts";
 import {
   configOptions,
@@ -67,6 +67,9 @@ export function configOf(words: Words, env: ReadVariable, readText: (path: strin
   const read = (options: Readonly<Record<string, Option<unknown>>>) =>
     Object.fromEntries(Object.entries(options).map(([key, option]) => [key, valueOf(option, given(key))]));
   const limits = read(LIMIT_OPTIONS);
+  if (given("connectionsPerAddressMax") === undefined) {
+    limits.connectionsPerAddressMax = addressShare(limits.connectionsMax as number);
+  }
   const config = {
     ...read(OPTIONS),
     limits: Object.fromEntries(LIMIT_NAMES.map((limit) => [limit, limits[LIMIT_KEYS[limit]]])),

@@ -251,6 +251,15 @@ Deno.test("[P-61] a connection above connectionsPerAddressMax is told so, and cl
   }
 });
 
+Deno.test("[P-61] one address leaves room for others also when --connections-max is low", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path, ["--connections-max", "8"]);
+  await using peers = new AsyncDisposableStack();
+  for (let count = 0; count < 6; count++) peers.use(await connectRaw(daemon, "tcp"));
+  await using refused = await connectRaw(daemon, "tcp", { hello: false });
+  match((await refused.hear()).error.message, /6 from its address are open/);
+});
+
 Deno.test("[H-23] [P-88] an address that has all its connections can renew and check the daemon's health", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path, ["--connections-per-address-max", "2"]);
@@ -270,7 +279,8 @@ Deno.test("[P-61] one subject has a share of the connections, on every interface
   using directory = temporaryDirectory();
   const keys = `${directory.path}/keys`;
   writeAccessKeys(keys, { eve: "read,acquire:*", "eve+2": "read,acquire:*", ana: "read,acquire:*" });
-  await using daemon = await startDaemon(directory.path, ["--connections-max", "8", "--access-keys", keys]);
+  const limits = ["--connections-max", "8", "--connections-per-address-max", "8"];
+  await using daemon = await startDaemon(directory.path, [...limits, "--access-keys", keys]);
   await using stack = new AsyncDisposableStack();
   const hello = async (subject: string, transport: Transport) => {
     const peer = stack.use(await connectRaw(daemon, transport, { hello: false }));

@@ -128,7 +128,14 @@ const EACH: readonly [
   ["--refusal-pause", "0ms", "REFUSAL_PAUSE", "refusalPause", "0ms", limits({ refusalPauseMs: 0 })],
   ["--sole", "true", "SOLE", "sole", true, { sole: true }],
   ["--keep-files", "true", "KEEP_FILES", "keepFiles", true, { keepFiles: true }],
-  ["--connections-max", "7", "CONNECTIONS_MAX", "connectionsMax", 7, limits({ connectionsMax: 7 })],
+  [
+    "--connections-max",
+    "7000",
+    "CONNECTIONS_MAX",
+    "connectionsMax",
+    7_000,
+    limits({ connectionsMax: 7_000 }),
+  ],
   [
     "--locks-per-session-max",
     "7",
