@@ -115,7 +115,7 @@ export interface Store {
 
   /** Returns the present locks and waiting requests of a session. */
   holdingsOf(session: SessionId): Holdings;
-  /** Returns one of these locks, without a look at the others. */
+  /** Returns one of these locks, without a look at the others; none that is being released. */
   holdingOf(session: SessionId, lock: number): HeldLock | undefined;
   /** Returns the same with their times, for metrics. */
   continuedOf(session: SessionId): readonly ContinuedRequest[];

@@ -321,8 +321,7 @@ export class EtcdStore implements Store {
     if (!session) return this.#emit(refused(wanted, "SESSION_GONE", "Cannot lock: the session has ended"));
     this.#sessions.check(session, now);
     const found = session.requests.get(number);
-    // Others may have its names before etcd answers the release.
-    const known = found?.state === "held" && (found.isGivenUp || found.isLeaving) ? undefined : found;
+    const known = found?.isReleasing ? undefined : found;
     const converts = session.converting.has(number);
     const wasUsed = number <= session.highestId || converts || session.restoredIds.has(number) ||
       this.#mirror.sessions.get(id)?.ended.has(number);
@@ -1681,7 +1680,7 @@ export class EtcdStore implements Store {
   holdingOf(id: SessionId, lock: number): HeldLock | undefined {
     this.checkSession(id, this.#now);
     const request = this.#find(id, lock);
-    return request?.state === "held" ? heldLock(request, this.#epochMs) : undefined;
+    return request?.state === "held" && !request.isReleasing ? heldLock(request, this.#epochMs) : undefined;
   }
 
   continuedOf(id: SessionId): ContinuedRequest[] {

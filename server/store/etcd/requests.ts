@@ -112,6 +112,11 @@ export class LocalRequest implements Timed {
     return this.wanted.request;
   }
 
+  /** Whether it is a lock whose end is under way: others may have its names before etcd answers. */
+  get isReleasing(): boolean {
+    return this.state === "held" && (this.isGivenUp || this.isLeaving);
+  }
+
   /** Whether etcd may know it. If not, and it is withdrawn, it is in the way of no other. */
   get mayHaveKeys(): boolean {
     return this.wasSent || this.state !== "asking";
