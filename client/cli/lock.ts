@@ -204,7 +204,7 @@ async function runHolding(run: HeldRun): Promise<number | undefined> {
   const { client, lock, plan, command, servers, signals } = run;
   // A signal may arrive after the grant, when there is no command yet to receive it.
   signals.waiting.throwIfAborted();
-  // Not `lock.remaining()`: after a pause of this process that is short, whatever the server gives.
+  // Not `lock.remaining()`: a pause of this process shortens that, whatever the server gives.
   const { ttlMs = Infinity, maxHoldMs = Infinity } = plan.times;
   const lifeMs = Math.min(client.sessionOf(lock)?.guaranteedMs ?? Infinity, ttlMs, maxHoldMs);
   const guaranteedMs = withoutMargin(lifeMs);
