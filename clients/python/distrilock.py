@@ -1543,6 +1543,7 @@ _is_exiting = False
 _taking_answers: Set[int] = set()  # threads, or greenlets: gevent may patch `threading` later than this
 _clients: weakref.WeakSet[Client] = weakref.WeakSet()
 _connections: weakref.WeakSet[socket.socket] = weakref.WeakSet()  # also those that no session has yet
+_disowned: list[socket.socket] = []  # those of the parent, after a fork
 
 
 def _close(clients: List[Client]) -> None:
@@ -1576,6 +1577,9 @@ def _disown_all() -> None:
         for connection in list(_connections):
             if connection.fileno() >= 0:
                 os.dup2(other.fileno(), connection.fileno(), inheritable=False)
+    # The child may close those numbers and use them for files: no later fork or garbage collection may touch them.
+    _disowned.extend(_connections)
+    _connections.clear()
 
 
 atexit.register(_close_all)

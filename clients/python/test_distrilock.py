@@ -765,6 +765,25 @@ class ClientTest(unittest.TestCase):
             self.assertEqual(self.other.who("a")["heldCount"], 1)
             lock.check()
 
+    def test_child_may_use_the_number_of_the_connection_for_a_file(self) -> None:
+        context = multiprocessing.get_context("fork")
+        number = getattr(self.client.acquire("a")._session, "_socket").fileno()
+
+        def child() -> None:
+            # As a program does that closes all descriptors to become a daemon, and then opens its log.
+            os.dup2(os.open(os.devnull, os.O_WRONLY), number)
+            self.client.acquire("b")
+            gc.collect()
+            worker = context.Process(target=os.write, args=(number, b"line"))
+            worker.start()
+            worker.join()
+            assert worker.exitcode == 0
+
+        process = context.Process(target=child)
+        process.start()
+        process.join(PATIENCE)
+        self.assertEqual(process.exitcode, 0)
+
     def test_garbage_collector_may_release_a_lock_where_the_thread_of_a_callback_begins(self) -> None:
         gc.disable()
         self.addCleanup(gc.enable)
