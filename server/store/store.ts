@@ -113,9 +113,9 @@ export interface Store {
   /** Whether the session has a lock or wait with that id, so that an acquire with it is a retry. */
   repeats(session: SessionId, request: number): boolean;
 
-  /** Returns the present locks and waiting requests of a session. */
+  /** Returns the present locks and waiting requests of a session; no lock that is being released. */
   holdingsOf(session: SessionId): Holdings;
-  /** Returns one of these locks, without a look at the others; none that is being released. */
+  /** Returns one of these locks, without a look at the others. */
   holdingOf(session: SessionId, lock: number): HeldLock | undefined;
   /** Returns the same with their times, for metrics. */
   continuedOf(session: SessionId): readonly ContinuedRequest[];

@@ -1667,7 +1667,8 @@ export class EtcdStore implements Store {
     this.checkSession(id, this.#now);
     const session = this.#sessions.all.get(id);
     const requests = [...session?.requests.values() ?? []];
-    const held = requests.filter(({ state }) => state === "held").sort((one, other) => one.id - other.id);
+    const held = requests.filter(({ state, isReleasing }) => state === "held" && !isReleasing)
+      .sort((one, other) => one.id - other.id);
     const undecided = requests.filter(({ state, isAnswered }) => state !== "held" && !isAnswered);
     const waiting = undecided.map((request) => request.id);
     const converting = convertsOf(session).map(({ request }) => request);

@@ -265,7 +265,7 @@ for (const [how, end] of Object.entries(ENDS)) {
       await stage.settle();
       said(stage);
       end(store, stage);
-      equal(store.holdingOf(A, 1), undefined);
+      deepEqual([store.holdingOf(A, 1), store.holdingsOf(A).locks], [undefined, []]);
       store.acquire({ session: A, request: 1, names: ["x"], mode: "EX", waitMs: Infinity, ttlMs: 900 }, 900);
       await stage.settle();
       deepEqual(said(stage).filter((each) => /^(granted|refused)/.test(each)), ["refused a1 NOT_HELD"]);
