@@ -164,11 +164,16 @@ export interface DescriptorPlan {
   readonly lockFilesMax: number;
 }
 
+/** Descriptors for the rest: standard streams, listeners, libc, the runtime, access keys, one `accept`. */
+export const RESERVED_DESCRIPTORS = 48;
+
 /**
- * Descriptors for the rest: standard streams, listeners, libc, the runtime, files of access keys, one
- * `accept` in progress, and the HTTP connections above `connectionsMax` (`server/transport/connections.ts`).
+ * Returns how many connections are accepted above a limit of connections. So health checks work, locks can be
+ * renewed and released, and others are told why they are refused, when the daemon or an address is full.
  */
-export const RESERVED_DESCRIPTORS = 64;
+export function spareConnections(limit: number): number {
+  return 16 + Math.floor(limit / 20);
+}
 
 /**
  * Heap for each name of a lock or wait, in bytes: 6,000 with all texts that a request may have, on etcd
@@ -198,9 +203,9 @@ export const DESCRIPTORS_LEAST = 16;
  * Divides the file descriptors of the process between connections and lock files.
  *
  * `softLimit` is RLIMIT_NOFILE's soft limit (`Infinity` if there is none). After the reserve, connections get
- * the configured number but at most one half, and lock files the rest: a connection without a lock is
- * useless, while one connection may hold many locks. Throws a {@link LimitsError} when the rest is too small
- * for {@link DESCRIPTORS_LEAST} of each.
+ * the configured number but at most one half, and lock files what the spare ones leave: a connection without
+ * a lock is useless, while one connection may hold many locks. Throws a {@link LimitsError} when the rest is
+ * too small for {@link DESCRIPTORS_LEAST} of each.
  *
  * Source: getrlimit(2), RLIMIT_NOFILE.
  *
@@ -208,21 +213,23 @@ export const DESCRIPTORS_LEAST = 16;
  * import { deepEqual } from "node:assert/strict";
  * import { DEFAULT_LIMITS } from "./limits.ts";
  *
- * deepEqual(planDescriptors(1_024, DEFAULT_LIMITS), { connectionsMax: 480, lockFilesMax: 480 });
- * deepEqual(planDescriptors(100_000, DEFAULT_LIMITS), { connectionsMax: 10_000, lockFilesMax: 89_936 });
+ * deepEqual(planDescriptors(1_024, DEFAULT_LIMITS), { connectionsMax: 480, lockFilesMax: 456 });
+ * deepEqual(planDescriptors(100_000, DEFAULT_LIMITS), { connectionsMax: 10_000, lockFilesMax: 89_436 });
  * ```
  */
 export function planDescriptors(softLimit: number, limits: Pick<Limits, "connectionsMax">): DescriptorPlan {
-  const needed = RESERVED_DESCRIPTORS + 2 * DESCRIPTORS_LEAST;
+  const reserved = RESERVED_DESCRIPTORS + spareConnections(0);
+  const needed = reserved + 2 * DESCRIPTORS_LEAST;
   // This form refuses NaN as well.
   if (!(softLimit >= needed)) {
     throw new LimitsError(
       `Cannot serve with ${softLimit} open files: want at least ${needed}; raise the soft limit (ulimit -n)`,
     );
   }
-  const free = Math.min(Math.floor(softLimit), COUNT_MAX) - RESERVED_DESCRIPTORS;
-  const connectionsMax = Math.min(limits.connectionsMax, Math.floor(free / 2));
-  return { connectionsMax, lockFilesMax: free - connectionsMax };
+  const all = Math.min(Math.floor(softLimit), COUNT_MAX);
+  const connectionsMax = Math.min(limits.connectionsMax, Math.floor((all - reserved) / 2));
+  const lockFilesMax = all - RESERVED_DESCRIPTORS - connectionsMax - spareConnections(connectionsMax);
+  return { connectionsMax, lockFilesMax };
 }
 
 /** Returns a limit for one address that leaves a quarter of `connectionsMax` to others, up to `most`. */

@@ -12,6 +12,7 @@ import type { Fault } from "../../client/protocol/codes.ts";
 import { SILENT_BEATS_MAX } from "../../client/protocol/limits.ts";
 import type { TurnClock } from "../base/clock.ts";
 import { Deadlines, type Timed, type Timers } from "../base/deadlines.ts";
+import { spareConnections } from "../base/limits.ts";
 import type { Log } from "../base/log.ts";
 import { Shares } from "../base/shares.ts";
 import { CLOSE, type Conversation } from "../dialect/conversation.ts";
@@ -84,12 +85,8 @@ const STRANGER_REQUEST_BYTES = 1_024;
 /** How much is parsed at a time, in bytes: so the rest of a stranger's flood never is. */
 export const PIECE_BYTES = 4_096;
 
-/**
- * Number of connections that are accepted above `connectionsMax` and `connectionsPerAddressMax`, so that
- * health checks work, locks can be renewed and released, and others are told why they are refused, when the
- * daemon or an address is full. They are part of `RESERVED_DESCRIPTORS`.
- */
-const RESERVE = 16;
+/** Among so many of the oldest silent connections one is chosen to be cut. */
+const CANDIDATES = 16;
 
 /** The common state of all connections of a daemon. */
 export class Connections {
@@ -172,7 +169,7 @@ export class Connections {
    */
   refusalFor(peer: string): Connections["refusal"] {
     const [{ refusal }, isFull] = [this, this.#isFull(peer)];
-    this.#makeRoom(peer, refusal || isFull ? RESERVE : 0);
+    this.#makeRoom(peer, { mayUseSpare: !!refusal || isFull });
     if (refusal || !isFull) return refusal;
     const open = `${this.limits.connectionsPerAddressMax} from its address are open`;
     const message = `Cannot take the connection: ${open}, which is connectionsPerAddressMax`;
@@ -199,7 +196,7 @@ export class Connections {
 
   /** Adds an HTTP connection, in any case: its purpose is known only from a request. */
   enterHttp(connection: HttpConnection): void {
-    this.#makeRoom(connection.peer, RESERVE);
+    this.#makeRoom(connection.peer, { mayUseSpare: true });
     this.#http.add(connection);
     this.#count(connection, 1);
   }
@@ -465,16 +462,17 @@ export class Connections {
     return count - (silent?.size ?? 0) >= this.limits.connectionsPerAddressMax;
   }
 
-  /** Closes a silent connection when the limit for all, or for that address, and `reserve` more are open. */
-  #makeRoom(peer: string, reserve: number): void {
+  /** Closes a silent connection when the limit for all, or for that address, is reached. */
+  #makeRoom(peer: string, { mayUseSpare }: { readonly mayUseSpare: boolean }): void {
+    const most = (limit: number) => mayUseSpare ? limit + spareConnections(limit) : limit;
     const { connectionsMax, connectionsPerAddressMax } = this.limits;
     const address = this.#addresses.get(peer);
     let silent: HttpConnection | undefined;
-    if (address && address.count >= connectionsPerAddressMax + reserve) {
+    if (address && address.count >= most(connectionsPerAddressMax)) {
       silent = this.#leaving.values().find((other) => other.peer === peer) ??
         address.silent.values().next().value;
     }
-    if (this.size >= connectionsMax + reserve) silent ??= this.#leastMissed();
+    if (this.size >= most(connectionsMax)) silent ??= this.#leastMissed();
     if (!silent) return;
     this.counts.madeRoom++;
     if (this.#isToTell("connection.cut")) {
@@ -488,14 +486,14 @@ export class Connections {
 
   /**
    * Returns the silent connection to cut first: one that is closing, since it was answered. Any other may be
-   * about to renew a lock, so then the address that has most of the oldest ones loses one.
+   * about to renew a lock, so then it is one of the oldest, of the address that has most silent ones.
    */
   #leastMissed(): HttpConnection | undefined {
     const [closing] = this.#leaving;
     if (closing) return closing;
-    const ofAddress = Map.groupBy(this.#silent.values().take(RESERVE), ({ peer }) => peer);
-    const most = Math.max(...ofAddress.values().map(({ length }) => length));
-    return ofAddress.values().find(({ length }) => length === most)?.[0];
+    const oldest = [...this.#silent.values().take(CANDIDATES)];
+    const counts = oldest.map(({ peer }) => this.#addresses.get(peer)?.silent.size ?? 0);
+    return oldest[counts.indexOf(Math.max(...counts))];
   }
 
   /** Whether a frequent event may be logged now. */

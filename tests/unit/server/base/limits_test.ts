@@ -11,6 +11,7 @@ import {
   LimitsError,
   planDescriptors,
   RESERVED_DESCRIPTORS,
+  spareConnections,
 } from "../../../../server/base/limits.ts";
 
 Deno.test("DEFAULT_LIMITS are the documented ones", () => {
@@ -97,14 +98,14 @@ Deno.test("checkLimits calls the limits as it is told", () => {
 const PLANS: readonly [softLimit: number, asked: number, connectionsMax: number, lockFilesMax: number][] = [
   [96, 10_000, 16, 16],
   [97, 10_000, 16, 17],
-  [256, 10_000, 96, 96],
-  [1_024, 10_000, 480, 480],
-  [1_024, 100, 100, 860],
+  [256, 10_000, 96, 92],
+  [1_024, 10_000, 480, 456],
+  [1_024, 100, 100, 855],
   [1_024, 1, 1, 959],
-  [20_064, 10_000, 10_000, 10_000],
-  [1_048_576, 10_000, 10_000, 1_038_512],
-  [1_024.9, 10_000, 480, 480],
-  [Infinity, 10_000, 10_000, 2 ** 31 - 1 - 64 - 10_000],
+  [20_064, 10_000, 10_000, 9_500],
+  [1_048_576, 10_000, 10_000, 1_038_012],
+  [1_024.9, 10_000, 480, 456],
+  [Infinity, 10_000, 10_000, 2 ** 31 - 1 - 64 - 10_500],
 ];
 
 Deno.test("planDescriptors shares out the soft limit", async (t) => {
@@ -135,7 +136,8 @@ Deno.test("planDescriptors never plans more than there is, nor less than the lea
       fc.integer({ min: 1, max: 2 ** 31 - 1 }),
       (soft, asked) => {
         const plan = planDescriptors(soft, { connectionsMax: asked });
-        equal(plan.connectionsMax + plan.lockFilesMax, soft - RESERVED_DESCRIPTORS);
+        const spare = spareConnections(plan.connectionsMax);
+        equal(plan.connectionsMax + spare + plan.lockFilesMax, soft - RESERVED_DESCRIPTORS);
         ok(plan.connectionsMax <= asked);
         ok(plan.connectionsMax >= Math.min(asked, DESCRIPTORS_LEAST));
         ok(plan.lockFilesMax >= DESCRIPTORS_LEAST);

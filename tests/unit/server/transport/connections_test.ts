@@ -189,6 +189,49 @@ Deno.test("[P-88] Connections cuts the oldest stranger first, also if it has jus
   deepEqual(cut, [0]);
 });
 
+for (const limit of ["connectionsMax", "connectionsPerAddressMax"]) {
+  Deno.test(`[H-23] [P-88] Connections at ${limit} has room for hundreds of renewals that come together`, () => {
+    const { connections, connection: other } = setUp();
+    connections.gone(other);
+    Object.assign(connections.limits, {
+      connectionsMax: 20_000,
+      connectionsPerAddressMax: 20_000,
+      [limit]: 5_000,
+    });
+    let cuts = 0;
+    const enter = () => {
+      const connection = { peer: "192.0.2.1", cut: () => void cuts++ };
+      connections.enterHttp(connection);
+      return connection;
+    };
+    for (let count = 0; count < 5_000; count++) connections.setBusy(enter(), "192.0.2.1");
+    for (let count = 0; count < 266; count++) enter();
+    equal(cuts, 0);
+    enter();
+    equal(cuts, 1);
+  });
+}
+
+Deno.test("[H-23] [P-88] Connections cuts no lone silent connection for floods from many other addresses", () => {
+  const { connections, connection: other } = setUp();
+  connections.gone(other);
+  Object.assign(connections.limits, { connectionsMax: 100 });
+  const cut = new Set<string>();
+  const enter = (peer: string) => {
+    const connection = {
+      peer,
+      cut() {
+        cut.add(peer);
+        connections.leaveHttp(connection);
+      },
+    };
+    connections.enterHttp(connection);
+  };
+  enter("192.0.2.2");
+  for (let count = 0; count < 1_000; count++) enter(`198.51.100.${count % 20}`);
+  deepEqual([cut.size, cut.has("192.0.2.2")], [20, false]);
+});
+
 Deno.test("[P-88] Connections cuts those that are closing before it refuses others", () => {
   const { connection, connections, conversation } = setUp();
   conversation.introduced = true;
