@@ -127,6 +127,11 @@ export class Connection implements TransportEvents {
     this.#wasHeard = true;
     const message = decodeServerMessage(text);
     if (message === undefined) {
+      // A proxy says so while the server is away (RFC 9110, 15.6).
+      const status = /^HTTP\/1\.[01] (50[234])\b/.exec(text)?.[1];
+      if (status) {
+        return this.#break(`a proxy answers with the HTTP status ${status}`, { code: "UNREACHABLE" });
+      }
       return this.#break("the server does not speak this protocol", { code: "UNSUPPORTED" });
     }
     if (message === "ignored") return;

@@ -403,8 +403,23 @@ const ANSWERS: Readonly<Record<string, (server: ScriptedServer) => void>> = {
   STORE_UNAVAILABLE: (server) => server.refuse(server.take("hello").id, "STORE_UNAVAILABLE"),
   INTERNAL: (server) => server.refuse(server.take("hello").id, "INTERNAL"),
   UNREACHABLE: (server) => server.cut(new Error("read ECONNRESET")),
-  UNSUPPORTED: (server) => server.say("HTTP/1.1 502 Bad Gateway"),
+  UNSUPPORTED: (server) => server.say("HTTP/1.1 400 Bad Request"),
 };
+
+Deno.test("connect tries again when a proxy says that the server is away", async () => {
+  for (const line of ["HTTP/1.1 502 Bad Gateway\r", "HTTP/1.0 503 Service Unavailable", "HTTP/1.1 504"]) {
+    const network = new ScriptedNetwork();
+    const clock = new HandClock();
+    const opening = connectWith("distrilock://one", {}, { dial: network.dial, clock, random: () => 1 });
+    await settle();
+    network.server.say(line);
+    await settle();
+    await clock.advance(100);
+    network.server.welcome();
+    await (await opening).close();
+    equal(network.tried.length, 2, line);
+  }
+});
 
 Deno.test("Client that was let in before tries again whatever it is told, and says what that is", async () => {
   for (const [code, answer] of Object.entries(ANSWERS)) {
