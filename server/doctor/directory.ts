@@ -297,9 +297,13 @@ export function judgeSpace(freeBytes: number, freeInodes: number): Finding {
   const { ok, warn } = findings("free space");
   const mebibytes = Math.floor(freeBytes / 1024 / 1024);
   const shown = mebibytes < 10_240 ? `${mebibytes} MiB` : `${Math.floor(mebibytes / 1024)} GiB`;
-  const text = `${shown}${freeInodes === Infinity ? "" : ` and ${freeInodes} inodes`}`;
-  if (freeBytes >= FREE_BYTES_LOW && freeInodes >= FREE_INODES_LOW) return ok(text);
-  return warn(`only ${text}`, "make room: without it new names are refused, while held locks stay");
+  const inodes = `${freeInodes} inodes`;
+  const low = [freeBytes < FREE_BYTES_LOW && shown, freeInodes < FREE_INODES_LOW && inodes].filter(Boolean);
+  if (low.length === 0) return ok(freeInodes === Infinity ? shown : `${shown} and ${inodes}`);
+  return warn(
+    `only ${low.join(" and ")}`,
+    "make room: without it new names are refused, while held locks stay",
+  );
 }
 
 /** Warns if fewer than this share of the configured connections is possible. */

@@ -106,8 +106,16 @@ Deno.test("judgeDescriptors wants nine tenths of the connections that the limits
 
 Deno.test("judgeSpace warns when room or inodes run out", () => {
   equal(judgeSpace(16 * MIB, 1_000).verdict, "ok");
-  equal(judgeSpace(16 * MIB - 1, 1_000).verdict, "warn");
-  equal(judgeSpace(16 * MIB, 999).verdict, "warn");
+  for (
+    const [bytes, inodes, text] of [
+      [16 * MIB - 1, 1_000, "only 15 MiB"],
+      [16 * MIB, 999, "only 999 inodes"],
+      [0, 0, "only 0 MiB and 0 inodes"],
+    ] as const
+  ) {
+    const finding = judgeSpace(bytes, inodes);
+    deepEqual([finding.verdict, finding.text], ["warn", text]);
+  }
   deepEqual(judgeSpace(20 * 1024 * MIB, Infinity), { check: "free space", verdict: "ok", text: "20 GiB" });
 });
 
