@@ -1681,7 +1681,11 @@ export class EtcdStore implements Store {
   holdingOf(id: SessionId, lock: number): HeldLock | undefined {
     this.checkSession(id, this.#now);
     const request = this.#find(id, lock);
-    return request?.state === "held" && !request.isReleasing ? heldLock(request, this.#epochMs) : undefined;
+    if (request?.state !== "held" || request.isReleasing) return undefined;
+    const held = heldLock(request, this.#epochMs);
+    // Others may share the lock before etcd has answered a convert to a weaker mode.
+    const next = request.conversion?.mode;
+    return next && covers(held.mode, next) ? { ...held, mode: next } : held;
   }
 
   continuedOf(id: SessionId): ContinuedRequest[] {

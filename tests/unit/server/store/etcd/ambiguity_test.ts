@@ -317,6 +317,20 @@ Deno.test("[P-38] [I-1] EtcdStore does not refuse a weaker mode that a late tran
   await playOnStores(stage, "b 1 PR -> +b1\na off 1 -> =a1\nb off 1 -> =b1\nb 2 EX -> +b2");
 });
 
+Deno.test("[I-1] EtcdStore shows the weaker mode of a lock as soon as others may share it", async () => {
+  await using stage = new FakeEtcdStage();
+  await playOnStores(stage, "a 1 EX -> +a1");
+  const [store, session] = [stage.home("a"), "a" as SessionId];
+  const shown = new Set<string | undefined>();
+  stage.etcd.fate = () => {
+    shown.add(store.holdingOf(session, 1)?.mode);
+    return "fine";
+  };
+  store.convert({ session, request: 2, lock: 1, mode: "PR", waitMs: 0 }, 0);
+  await stage.settle();
+  deepEqual([...shown], ["PR"]);
+});
+
 Deno.test("[P-38] [I-1] EtcdStore answers a convert from PR to CW only when no late transaction can change the mode", async () => {
   await using stage = new FakeEtcdStage();
   await playOnStores(stage, "a 1 PR -> +a1");
