@@ -250,9 +250,15 @@ export class Throttle implements Disposable {
   }
 }
 
-/** Returns a log whose warnings and errors are throttled, each event separately. */
-export function throttledLog(log: Log, throttle: Throttle): Log {
-  const at = (level: "warn" | "error") => (event: string, fields: LogFields = {}) =>
+/** Returns a log that throttles each event separately; by default only warnings and errors. */
+export function throttledLog(
+  log: Log,
+  throttle: Throttle,
+  isThrottled = (_event: string, level: LogLevel): boolean => level !== "info",
+): Log {
+  const at = (level: LogLevel) => (event: string, fields: LogFields = {}) => {
+    if (!isThrottled(event, level)) return log[level](event, fields);
     throttle.write(event, "", (repeated) => log[level](event, { ...fields, ...repeated }));
-  return { ...log, warn: at("warn"), error: at("error") };
+  };
+  return { ...log, info: at("info"), warn: at("warn"), error: at("error") };
 }

@@ -5,7 +5,7 @@
  */
 import { type Libc, readKernelText } from "../../../ffi/libc.ts";
 import type { Limits } from "../../base/limits.ts";
-import type { Log } from "../../base/log.ts";
+import { type Log, Throttle, throttledLog } from "../../base/log.ts";
 import { randomText } from "../../base/random_text.ts";
 import { orSay, TlsFilesError } from "../../base/system_error.ts";
 import type { Config } from "../../config/config.ts";
@@ -63,7 +63,13 @@ export function openEtcdStore(
   const host = { clock: boot ?? run, zeroMs: libc.monotonicMs() - clock.now() };
   const times = { leaseMs, callMs, restMs: REST_MS };
   const events = { emit, wake, answer, nextLook, onBroken };
-  return new EtcdStore({ calls, prefix, clock, limits, times, run, host, daemon, log, ...events });
+  // An outage of etcd concerns all sessions at once.
+  const counted = throttledLog(
+    log,
+    resources.use(new Throttle()),
+    (event) => event.startsWith("etcd.session_"),
+  );
+  return new EtcdStore({ calls, prefix, clock, limits, times, run, host, daemon, log: counted, ...events });
 }
 
 /**

@@ -176,6 +176,34 @@ Deno.test({
 });
 
 Deno.test({
+  name: "what happens to many sessions at once is logged with a count",
+  ignore: NO_ETCD !== undefined,
+  async fn() {
+    await using cluster = await EtcdCluster.start({ members: 1 });
+    using directory = temporaryDirectory();
+    const start = () => startDaemonProcess(directory.path, ["--etcd", cluster.urls, "--heartbeat", "0ms"]);
+    await using one = await start();
+    await using two = await start();
+    await using peers = new AsyncDisposableStack();
+    const greet = async (daemon: typeof one, more: object) => {
+      const peer = peers.use(await connectRaw(daemon, "tcp", { hello: false }));
+      return { peer, hello: await peer.ask({ op: "hello", version: 1, id: 1, ...more }) };
+    };
+    const resumes = [];
+    for (let index = 0; index < 30; index++) {
+      const { peer, hello: { session, secret } } = await greet(one, { grace: 60_000 });
+      await peer.ask({ id: 2, op: "acquire", name: `x${index}` });
+      resumes.push({ session, secret });
+    }
+    await Promise.all(resumes.map((resume) => greet(two, { id: 3, resume })));
+    const counts = () =>
+      one.log.filter(({ event }) => event === "etcd.session_moved").map(({ count = 1 }) => Number(count));
+    await eventually("all moves are logged", () => counts().reduce((sum, count) => sum + count, 0) === 30);
+    ok(counts().length < 30);
+  },
+});
+
+Deno.test({
   name:
     "[L-7] [L-8] a client of the original distrilock is told that another daemon of the cluster gave a lock",
   ignore: NO_ETCD !== undefined,
