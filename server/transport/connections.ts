@@ -85,9 +85,6 @@ const STRANGER_REQUEST_BYTES = 1_024;
 /** How much is parsed at a time, in bytes: so the rest of a stranger's flood never is. */
 export const PIECE_BYTES = 4_096;
 
-/** Among so many of the oldest silent connections one is chosen to be cut. */
-const CANDIDATES = 16;
-
 /** The common state of all connections of a daemon. */
 export class Connections {
   readonly limits: ConnectionsOptions["limits"];
@@ -486,12 +483,13 @@ export class Connections {
 
   /**
    * Returns the silent connection to cut first: one that is closing, since it was answered. Any other may be
-   * about to renew a lock, so then it is one of the oldest, of the address that has most silent ones.
+   * about to renew a lock, so then it is one of the oldest, of the address that has most silent ones. The
+   * candidates are as many as the spare connections: those that are passed over gather at the front.
    */
   #leastMissed(): HttpConnection | undefined {
     const [closing] = this.#leaving;
     if (closing) return closing;
-    const oldest = [...this.#silent.values().take(CANDIDATES)];
+    const oldest = [...this.#silent.values().take(spareConnections(this.limits.connectionsMax))];
     const counts = oldest.map(({ peer }) => this.#addresses.get(peer)?.silent.size ?? 0);
     return oldest[counts.indexOf(Math.max(...counts))];
   }

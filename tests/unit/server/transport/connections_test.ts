@@ -232,6 +232,30 @@ Deno.test("[H-23] [P-88] Connections cuts no lone silent connection for floods f
   deepEqual([cut.size, cut.has("192.0.2.2")], [20, false]);
 });
 
+Deno.test("[H-23] [P-88] Connections cuts only the flood of an address, however many others wait in line", () => {
+  for (const busy of [0, 9_000, 9_900, 10_000]) {
+    const { connections, connection: other } = setUp();
+    connections.gone(other);
+    Object.assign(connections.limits, { connectionsMax: 10_000, connectionsPerAddressMax: 20_000 });
+    const cut = new Set<string>();
+    const enter = (peer: string) => {
+      const connection = {
+        peer,
+        cut() {
+          cut.add(peer);
+          connections.leaveHttp(connection);
+        },
+      };
+      connections.enterHttp(connection);
+      return connection;
+    };
+    for (let count = 0; count < busy; count++) connections.setBusy(enter("192.0.2.1"), "192.0.2.1");
+    for (let count = 0; count < 500; count++) enter(`2001:db8:${count}::`);
+    for (let count = 0; count < 11_000 - busy; count++) enter("198.51.100.1");
+    deepEqual([...cut], ["198.51.100.1"], `${busy} busy`);
+  }
+});
+
 Deno.test("[P-88] Connections cuts those that are closing before it refuses others", () => {
   const { connection, connections, conversation } = setUp();
   conversation.introduced = true;
