@@ -479,6 +479,11 @@ class Connection implements HttpConnection, Client {
   /** Reads on after a pause. */
   #resume = () => {};
   #parse = (_bytes: Uint8Array) => {};
+  /**
+   * Whether the parser is still that of this connection. After an error the runtime gives it to the next
+   * connection, but leaves its listeners here: this peer could write into the requests of another one.
+   */
+  #hasParser = () => false;
   #cancelCut: (() => void) | undefined;
   readonly #closed = new AbortController();
   readonly #connections: Connections;
@@ -496,11 +501,16 @@ class Connection implements HttpConnection, Client {
    */
   readFrom(socket: Socket): void {
     const [parse] = socket.listeners("data") as ((bytes: Uint8Array) => void)[];
-    const { parser } = socket as Socket & { readonly parser?: { unconsume(): void } };
-    if (!parse || !parser) return;
+    const finish = socket.listeners("end").at(-1) as (() => void) | undefined;
+    const parsing = socket as Socket & { readonly parser?: { unconsume(): void } | null };
+    const { parser } = parsing;
+    if (!parse || !finish || !parser) return;
     // Otherwise it reads from the system by itself.
     parser.unconsume();
     this.#parse = parse;
+    this.#hasParser = () => parsing.parser === parser;
+    socket.off("end", finish);
+    socket.on("end", () => this.#hasParser() && finish());
     const receive = (bytes: Buffer) => {
       this.#unread = this.#unread.length === 0 ? bytes : Buffer.concat([this.#unread, bytes]);
       void this.#parseNext();
@@ -541,7 +551,8 @@ class Connection implements HttpConnection, Client {
 
   /** Whether there is something to parse. The rest of a request that is being answered may be its body. */
   get #hasToParse(): boolean {
-    return this.#unread.length > 0 && !this.requests[0]?.complete && !this.socket.destroyed;
+    return this.#unread.length > 0 && !this.requests[0]?.complete && !this.socket.destroyed &&
+      this.#hasParser();
   }
 
   /** Parses up to the end of the next request, in shares of the time like other work. */

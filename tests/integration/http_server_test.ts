@@ -2,8 +2,10 @@
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { once } from "node:events";
 import { Socket } from "node:net";
+import { connect as connectTls } from "node:tls";
 import { Port } from "../../server/transport/port.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
+import { hasOpenssl, startTlsDaemon } from "../support/certificates.ts";
 import { type Place, startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { openSockets, socketsBackTo } from "../support/descriptors.ts";
 import { eventually, within } from "../support/eventually.ts";
@@ -208,6 +210,67 @@ Deno.test({
     await ask(one, "/v1/events");
     await ask(other, "/livez");
   },
+});
+
+/** What ends the HTTP of a connection, while its peer can go on sending. */
+const LAST_WORDS = {
+  "no HTTP": "\0\0\0",
+  "the preface of HTTP/2": "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
+  "a TCP client's hello": '{"id":1,"op":"hello"}\n',
+  "a bad header": "GET /nothing HTTP/1.1\r\nHost: localhost\r\nX\0: y\r\n\r\n",
+  "a long header": `GET /nothing HTTP/1.1\r\nX: ${"y".repeat(20_000)}`,
+  "a bad chunk": "POST /v1/locks HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\nx\r\n",
+  "a refused upgrade": `GET /nothing HTTP/1.1\r\nHost: localhost\r\n${UPGRADE.join("\r\n")}\r\n\r\n`,
+};
+
+for (const isTls of [false, true]) {
+  Deno.test({
+    name: `[I-10] what a refused peer goes on sending is part of no other's request${isTls ? " (TLS)" : ""}`,
+    ignore: isTls && !hasOpenssl(),
+    async fn() {
+      using directory = temporaryDirectory();
+      await using daemon = isTls ? await startTlsDaemon() : await startDaemonProcess(directory.path);
+      await using sockets = new AsyncDisposableStack();
+      const open = () => {
+        const options = { host: "127.0.0.1", port: daemon.httpPort, allowHalfOpen: true };
+        const socket = "ca" in daemon
+          ? connectTls({ ...options, ca: String(daemon.ca) })
+          : new Socket(options).connect(options);
+        // The daemon may cut one that it has refused.
+        return sockets.adopt(socket.on("error", () => {}), () => void socket.destroy());
+      };
+      const ask = async (socket: Socket, text = "GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n") => {
+        socket.write(text);
+        return String(await within("an answer", once(socket, "data"))).slice(0, 12);
+      };
+      const bystander = open();
+      await ask(bystander);
+      for (const [what, words] of Object.entries(LAST_WORDS)) {
+        const stranger = open();
+        match(await ask(stranger, words), /^HTTP\/1.1 40[04]|^{/, what);
+        const victim = open();
+        equal(await ask(victim), "HTTP/1.1 200", what);
+        // The victim's first line would become the value of this header.
+        stranger.end("GET /nothing HTTP/1.1\r\nX: ");
+        for (let turn = 0; turn < 5; turn++) await ask(bystander);
+        equal(await ask(victim), "HTTP/1.1 200", what);
+      }
+    },
+  });
+}
+
+Deno.test("[I-10] the half request of a peer that has left is part of no other's", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path);
+  const request =
+    "POST /nothing HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n0\r\nX: y\r\n";
+  for (let length = 1; length <= request.length; length++) {
+    using socket = await Deno.connect({ port: daemon.httpPort });
+    await socket.write(new TextEncoder().encode(request.slice(0, length)));
+    await socket.closeWrite();
+    await within("its end", readToEnd(socket));
+    equal((await rawHttp(daemon.httpPort, ["GET /livez HTTP/1.1", "Host: localhost"])).status, 200);
+  }
 });
 
 Deno.test("HttpServer passes requests and answers on as they are, small and large", async () => {
