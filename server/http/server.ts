@@ -133,6 +133,9 @@ export class HttpServer {
     this.#server.on("request", (incoming, outgoing) => {
       // Runtimes before Deno 2.8 report a connection only with a request.
       const connection = this.#bySocket.get(incoming.socket) ?? this.#take(incoming.socket);
+      // Its head was parsed together with the end of the last one.
+      if (connection.last) return;
+      if (!isFramedSurely(incoming)) [connection.last, outgoing.shouldKeepAlive] = [incoming, false];
       if (connection.requests.length === 0) connection.cutIn(Infinity);
       connection.answered = this.#answer(connection, incoming, outgoing);
     });
@@ -468,6 +471,8 @@ class Connection implements HttpConnection, Client {
   answered: Promise<void> = Promise.resolve();
   /** The request that is being answered, and the next one if its head was parsed with the end of that. */
   readonly requests: IncomingMessage[] = [];
+  /** The request after which it is closed, and nothing is parsed. */
+  last: IncomingMessage | undefined;
   /** The first bytes that were parsed since the last answer: they tell in which form to refuse a request. */
   beginning = "";
   /** What was received and not parsed yet. */
@@ -551,8 +556,8 @@ class Connection implements HttpConnection, Client {
 
   /** Whether there is something to parse. The rest of a request that is being answered may be its body. */
   get #hasToParse(): boolean {
-    return this.#unread.length > 0 && !this.requests[0]?.complete && !this.socket.destroyed &&
-      this.#hasParser();
+    if (this.requests[0]?.complete || this.last?.complete) return false;
+    return this.#unread.length > 0 && !this.socket.destroyed && this.#hasParser();
   }
 
   /** Parses up to the end of the next request, in shares of the time like other work. */
@@ -590,6 +595,17 @@ class Connection implements HttpConnection, Client {
     // At once, since new connections may need the room.
     this.#connections.leaveHttp(this);
   }
+}
+
+/**
+ * Returns whether the parser and any proxy agree where the next request begins (RFC 9112 sections 6.1 and
+ * 11.2). After an offer to upgrade the parser drops bytes, also if that is ignored.
+ */
+function isFramedSurely({ headers, rawHeaders, httpVersion }: IncomingMessage): boolean {
+  // Of very many headers the last ones are not told.
+  if ("upgrade" in headers || rawHeaders.length > 2 * HEADERS_MAX) return false;
+  const coding = headers["transfer-encoding"];
+  return coding === undefined || (httpVersion === "1.1" && coding.toLowerCase() === "chunked");
 }
 
 /** Parses the head of a request; returns an answer for one with an invalid address, or invalid headers. */

@@ -587,6 +587,40 @@ Deno.test("HttpServer answers a request that offers to go on with another protoc
   equal(status, 200, text);
 });
 
+Deno.test("[I-10] [H-20] a request whose end a proxy may see elsewhere is the last of its connection", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path);
+  const post = (path: string, body: string, more = "") =>
+    `POST ${path} HTTP/1.1\r\nHost: localhost\r\n${more}Content-Type: application/json\r\n` +
+    `Content-Length: ${body.length}\r\n\r\n${body}`;
+  const offer = "Connection: upgrade\r\nUpgrade: h2c\r\n";
+  const chunked = (version: string, coding: string) =>
+    `POST /nothing HTTP/${version}\r\nHost: localhost\r\nConnection: keep-alive\r\n` +
+    `Transfer-Encoding: ${coding}\r\n\r\n0\r\n\r\n`;
+  const acquire = post("/v1/locks", '{"name":"smuggled"}');
+  for (
+    const first of [
+      post("/nothing", "abc", offer),
+      post("/nothing", "abc", `Proxy-${offer}`),
+      post("/nothing", "abc", "Connection: upgrade\r\nUpgrade:\r\n"),
+      post("/nothing", "abc", "a:b\r\n".repeat(2_100) + offer),
+      post("/nothing", "abc", "Transfer-Encoding:\r\n"),
+      chunked("1.1", "x, chunked"),
+      chunked("1.0", "chunked"),
+    ]
+  ) {
+    for (const rest of [post("/nothing", acquire), acquire]) {
+      using socket = await Deno.connect({ port: daemon.httpPort });
+      await socket.write(new TextEncoder().encode(first + rest));
+      const text = await within("the end of the connection", readToEnd(socket));
+      equal(text.match(/HTTP\/1.1 \d+/g)?.length, 1, text);
+      match(text, /^connection: close\r$/im);
+    }
+  }
+  await using observer = await connectRaw(daemon, "tcp");
+  equal((await observer.ask({ id: 2, op: "who", name: "smuggled" })).heldCount, 0);
+});
+
 Deno.test("a connection that was reset before it is accepted holds up no other, and counts as no failure", async () => {
   const port = Port.open({ hostname: "127.0.0.1", port: 0 });
   for (let count = 0; count < 20; count++) {
