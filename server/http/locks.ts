@@ -93,6 +93,8 @@ interface Entry extends HttpLock {
   /** Wakes the requests that wait for it. Waiting for `granted` would keep those whose clients have left. */
   readonly askers: Set<() => void>;
   wasGranted: boolean;
+  /** Whether its grant stays for a repetition: it was answered, or a cancel would leave its names taken. */
+  isForRepetition: boolean;
   /** Whether a release is under way: others may have the lock before that is answered. */
   isReleasing: boolean;
   hasEnded: boolean;
@@ -162,6 +164,7 @@ export class HttpLocks {
     }
     entry.askers.delete(wake);
     if (entry.hasEnded) throw entry.session.ending ?? notHeld(entry.id);
+    entry.isForRepetition = true;
     return entry;
   }
 
@@ -287,6 +290,7 @@ export class HttpLocks {
       replay: idempotencyKey === undefined ? undefined : replayKey(caller, idempotencyKey),
       onEnd,
     });
+    entry.isForRepetition = (asked.command.atLeast ?? asked.command.every) !== undefined;
     if (entry.replay !== undefined) this.#replays.begin(entry.replay, digestOf(asked), entry);
     granted.then(({ fenced: [{ value }] }) => {
       entry.value = value;
@@ -305,6 +309,7 @@ export class HttpLocks {
       value: undefined,
       askers: new Set<() => void>(),
       wasGranted: false,
+      isForRepetition: false,
       isReleasing: false,
       hasEnded: false,
     };
@@ -426,8 +431,11 @@ export class HttpLocks {
   /** Handles the end of a request that waited for the lock. */
   #leave(entry: Entry): void {
     if (entry.askers.size > 0 || entry.hasEnded) return;
-    // The lock is held: the client may repeat the request, and then finds it.
-    if (entry.replay !== undefined && !entry.session.awaits(entry.request)) return;
+    if (entry.replay !== undefined) {
+      if (entry.isForRepetition && !entry.session.awaits(entry.request)) return;
+      // No client knows of a grant, so the request may be sent again.
+      this.#replays.forget(entry.replay);
+    }
     entry.session.cancel(entry.request);
     this.#forget(entry);
   }

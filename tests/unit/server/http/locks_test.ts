@@ -42,10 +42,16 @@ class LockBench extends SessionBench {
 
   /** Asks for `x` in EX as one client that is there until it leaves. */
   ask(
-    { ttl = 30_000, wait = 60_000, ...asker }: Partial<Asker> & { ttl?: number; wait?: number } = {},
+    { ttl = 30_000, wait = 60_000, atLeast, ...asker }: Partial<Asker> & {
+      ttl?: number;
+      wait?: number;
+      atLeast?: number;
+    } = {},
   ): { readonly lock: Promise<HttpLock>; leave(): void } {
     const client = new AbortController();
-    const asked: RestAcquire = { command: { id: 1, op: "acquire", names: ["x"], mode: "EX", wait, ttl } };
+    const asked: RestAcquire = {
+      command: { id: 1, op: "acquire", names: ["x"], mode: "EX", wait, ttl, atLeast },
+    };
     const lock = this.locks.acquire(asked, {
       caller: OPEN_ACCESS,
       profile: undefined,
@@ -157,6 +163,25 @@ Deno.test("[H-9] unsent keeps a lock that its client can ask for again", async (
   await bench.locks.release(lock);
   await bench.checkEmpty();
 });
+
+for (const atLeast of [undefined, 10_000]) {
+  const outcome = atLeast ? "is kept if its name would stay taken" : "leaves nothing";
+  Deno.test(`[H-7] [H-9] a grant to a client that has just left ${outcome}, and can be asked for again`, async () => {
+    using bench = new LockBench();
+    const holder = bench.open(new Ear());
+    bench.acquire(holder, 1);
+    const asked = { idempotencyKey: "k", ...(atLeast && { atLeast }) };
+    const { lock, leave } = bench.ask(asked);
+    holder.do({ id: 2, op: "release", lock: 1 });
+    queueMicrotask(() => queueMicrotask(leave));
+    await Promise.allSettled([lock]);
+    equal(bench.locks.size, atLeast ? 1 : 0);
+    const again = await within("the repetition", bench.ask(asked).lock);
+    // Once it was answered, its client may work under it.
+    await Promise.allSettled([bench.ask({ ...asked, signal: AbortSignal.abort() }).lock]);
+    equal(await bench.ask(asked).lock, again);
+  });
+}
 
 Deno.test("[H-9] a repetition gets no lock whose release is not answered yet", async () => {
   using bench = new LockBench();
