@@ -461,9 +461,9 @@ export class HttpLocks {
   }
 }
 
-/** Returns a short digest that distinguishes requests. */
-function digestOf(asked: RestAcquire): string {
-  return createHash("sha256").update(JSON.stringify(asked)).digest("base64");
+/** Returns a short digest that distinguishes requests. A repetition may come from another host or process. */
+function digestOf({ command, session }: RestAcquire): string {
+  return createHash("sha256").update(JSON.stringify([command, session])).digest("base64");
 }
 
 /**

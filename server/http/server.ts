@@ -216,6 +216,7 @@ export class HttpServer {
     const hasBody = "content-length" in incoming.headers || "transfer-encoding" in incoming.headers;
     const body = hasBody ? readBody(incoming, connections.limits.frameBytesMax) : undefined;
     const request = readRequest(incoming, connection.peer, body);
+    if (request instanceof HttpRequest) connection.unanswered.add(request);
     await connection.answered;
     if (incoming.socket.destroyed) return;
     const closed = new Promise<void>((resolve) => {
@@ -234,6 +235,7 @@ export class HttpServer {
       const answer = request instanceof HttpRequest
         ? await this.#respond(request, connection)
         : errorAsFalse(incoming.url ?? "", request);
+      if (request instanceof HttpRequest) connection.unanswered.delete(request);
       // A turn also makes room for the answer.
       connections.turn(() => connections.commit());
       const more = request instanceof HttpRequest ? pages.corsHeaders(request.headers) : {};
@@ -434,7 +436,10 @@ export class HttpServer {
     if (!socket.writable || error.code === "ECONNRESET") return void socket.destroy();
     const { tcpPort, connections } = this.#options;
     const first = error.rawPacket ?? new Uint8Array();
-    const earlier = this.#bySocket.get(socket)?.beginning.trimStart();
+    const connection = this.#bySocket.get(socket);
+    // The refusal takes the place of their answers.
+    for (const request of connection?.unanswered ?? []) request.end({ isSent: false });
+    const earlier = connection?.beginning.trimStart();
     // Only the beginning of a request tells the protocol: a body may be anything.
     const [one, two] = earlier ? [] : first;
     const isNative = one === "{".charCodeAt(0);
@@ -471,6 +476,8 @@ class Connection implements HttpConnection, Client {
   answered: Promise<void> = Promise.resolve();
   /** The request that is being answered, and the next one if its head was parsed with the end of that. */
   readonly requests: IncomingMessage[] = [];
+  /** Those of them whose answers are not known yet. */
+  readonly unanswered = new Set<HttpRequest>();
   /** The request after which it is closed, and nothing is parsed. */
   last: IncomingMessage | undefined;
   /** The first bytes that were parsed since the last answer: they tell in which form to refuse a request. */

@@ -621,6 +621,22 @@ Deno.test("[I-10] [H-20] a request whose end a proxy may see elsewhere is the la
   equal((await observer.ask({ id: 2, op: "who", name: "smuggled" })).heldCount, 0);
 });
 
+Deno.test("[H-9] an acquire that is refused for the bytes behind it leaves no lock", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path);
+  await using observer = await connectRaw(daemon, "tcp");
+  let id = 2;
+  for (const line of ["POST /v1/locks", "LOCK /terraform/x"]) {
+    const body = line.startsWith("POST") ? '{"name":"terraform/x"}' : '{"ID":"1"}';
+    using socket = await Deno.connect({ port: daemon.httpPort });
+    const head = "Host: localhost\r\nIdempotency-Key: k\r\nContent-Type: application/json\r\n";
+    const text = `${line} HTTP/1.1\r\n${head}Content-Length: ${body.length}\r\n\r\n${body}\0`;
+    await socket.write(new TextEncoder().encode(text));
+    match(await within("the refusal", readToEnd(socket)), /^HTTP\/1.1 400 /);
+    equal((await observer.ask({ id: id++, op: "who", name: "terraform/x" })).heldCount, 0, line);
+  }
+});
+
 Deno.test("a connection that was reset before it is accepted holds up no other, and counts as no failure", async () => {
   const port = Port.open({ hostname: "127.0.0.1", port: 0 });
   for (let count = 0; count < 20; count++) {

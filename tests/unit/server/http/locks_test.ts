@@ -183,6 +183,17 @@ for (const atLeast of [undefined, 10_000]) {
   });
 }
 
+Deno.test("[H-9] [H-52] a request that is repeated from another host finds its lock", async () => {
+  using bench = new LockBench();
+  const { signal } = new AbortController();
+  const ask = (host: string) =>
+    bench.locks.acquire(
+      { command: { id: 1, op: "acquire", names: ["x"], mode: "EX", wait: 0, ttl: 1_000 }, client: { host } },
+      { caller: OPEN_ACCESS, profile: undefined, signal, idempotencyKey: "k" },
+    );
+  equal(await ask("192.0.2.1"), await ask("192.0.2.2"));
+});
+
 Deno.test("[H-9] a repetition gets no lock whose release is not answered yet", async () => {
   using bench = new LockBench();
   const lock = await bench.ask({ idempotencyKey: "k" }).lock;
