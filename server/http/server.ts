@@ -216,7 +216,6 @@ export class HttpServer {
     const hasBody = "content-length" in incoming.headers || "transfer-encoding" in incoming.headers;
     const body = hasBody ? readBody(incoming, connections.limits.frameBytesMax) : undefined;
     const request = readRequest(incoming, connection.peer, body);
-    if (request instanceof HttpRequest) connection.unanswered.add(request);
     await connection.answered;
     if (incoming.socket.destroyed) return;
     const closed = new Promise<void>((resolve) => {
@@ -235,7 +234,6 @@ export class HttpServer {
       const answer = request instanceof HttpRequest
         ? await this.#respond(request, connection)
         : errorAsFalse(incoming.url ?? "", request);
-      if (request instanceof HttpRequest) connection.unanswered.delete(request);
       // A turn also makes room for the answer.
       connections.turn(() => connections.commit());
       const more = request instanceof HttpRequest ? pages.corsHeaders(request.headers) : {};
@@ -270,7 +268,11 @@ export class HttpServer {
     // Who sends no access key may still ask whether the daemon is well.
     const access = request.headers.has("authorization") ? accessFor(request, this.#options.gate) : undefined;
     const account = access && isAccess(access) ? access.account : peer;
-    request.inShare = (work) => this.#workFor(request, account, work);
+    request.inShare = (work) =>
+      this.#workFor(request, account, () => {
+        if (!connection.isRefused) return work();
+        throw new Refusal({ code: "CANCELLED", message: "Cannot answer: the connection was refused" });
+      });
     const answer = await request.inShare(() => this.#route(request, connection)).catch((error) => {
       if (!(error instanceof Refusal)) throw error;
       return problemAnswer(error.error);
@@ -437,8 +439,7 @@ export class HttpServer {
     const { tcpPort, connections } = this.#options;
     const first = error.rawPacket ?? new Uint8Array();
     const connection = this.#bySocket.get(socket);
-    // The refusal takes the place of their answers.
-    for (const request of connection?.unanswered ?? []) request.end({ isSent: false });
+    if (connection) connection.isRefused = true;
     const earlier = connection?.beginning.trimStart();
     // Only the beginning of a request tells the protocol: a body may be anything.
     const [one, two] = earlier ? [] : first;
@@ -476,8 +477,8 @@ class Connection implements HttpConnection, Client {
   answered: Promise<void> = Promise.resolve();
   /** The request that is being answered, and the next one if its head was parsed with the end of that. */
   readonly requests: IncomingMessage[] = [];
-  /** Those of them whose answers are not known yet. */
-  readonly unanswered = new Set<HttpRequest>();
+  /** Whether it was told that its bytes are no HTTP. That takes the place of any answer that it is owed. */
+  isRefused = false;
   /** The request after which it is closed, and nothing is parsed. */
   last: IncomingMessage | undefined;
   /** The first bytes that were parsed since the last answer: they tell in which form to refuse a request. */

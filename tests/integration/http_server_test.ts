@@ -621,19 +621,29 @@ Deno.test("[I-10] [H-20] a request whose end a proxy may see elsewhere is the la
   equal((await observer.ask({ id: 2, op: "who", name: "smuggled" })).heldCount, 0);
 });
 
-Deno.test("[H-9] an acquire that is refused for the bytes behind it leaves no lock", async () => {
+Deno.test("[H-9] [P-38] a request that is refused for the bytes behind it is not carried out", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
   await using observer = await connectRaw(daemon, "tcp");
+  const { ask } = await lockOverHttp(daemon, "other");
+  const { lock, key } = JSON.parse((await ask("POST", "/v1/locks", { body: { name: "held" } })).body);
+  const head =
+    `Host: localhost\r\nIdempotency-Key: k\r\nDistrilock-Key: ${key}\r\nContent-Type: application/json`;
   let id = 2;
-  for (const line of ["POST /v1/locks", "LOCK /terraform/x"]) {
-    const body = line.startsWith("POST") ? '{"name":"terraform/x"}' : '{"ID":"1"}';
+  for (
+    const [line, body, name, modes] of [
+      ["POST /v1/locks", '{"name":"x"}', "x", []],
+      ["POST /v1/locks", '{"name":"x","atLeast":60000}', "x", []],
+      ["LOCK /terraform/x", '{"ID":"1"}', "terraform/x", []],
+      [`POST /v1/locks/${lock}/convert`, '{"mode":"NL"}', "held", ["EX"]],
+    ] as const
+  ) {
     using socket = await Deno.connect({ port: daemon.httpPort });
-    const head = "Host: localhost\r\nIdempotency-Key: k\r\nContent-Type: application/json\r\n";
-    const text = `${line} HTTP/1.1\r\n${head}Content-Length: ${body.length}\r\n\r\n${body}\0`;
+    const text = `${line} HTTP/1.1\r\n${head}\r\nContent-Length: ${body.length}\r\n\r\n${body}\0`;
     await socket.write(new TextEncoder().encode(text));
     match(await within("the refusal", readToEnd(socket)), /^HTTP\/1.1 400 /);
-    equal((await observer.ask({ id: id++, op: "who", name: "terraform/x" })).heldCount, 0, line);
+    const { held } = await observer.ask({ id: id++, op: "who", name });
+    deepEqual(held.map(({ mode }: { mode: string }) => mode), modes, body);
   }
 });
 
