@@ -119,7 +119,7 @@ const RUN_OPTIONS: readonly OptionSpec[] = [
     name: "grace",
     value: "TIME",
     help:
-      "how long the daemon keeps the lock when the connection is lost: to reconnect, or to end CMD; 0: not at all (30s, for once 10m, twice --kill-after, or --at-least, whichever is longest)",
+      "how long the daemon keeps the lock when the connection is lost: to reconnect, or to end CMD; 0: not at all (30s, for once 10m, four times --kill-after, or --at-least, whichever is longest)",
   },
   {
     name: "ttl",
@@ -225,7 +225,7 @@ A signal that ends CMD ends lead, with CMD's exit code. So does a CMD that canno
       {
         name: "grace",
         value: "TIME",
-        help: "how long nobody else can lead when the connection is lost (30s, or twice --kill-after)",
+        help: "how long nobody else can lead when the connection is lost (30s, or four times --kill-after)",
       },
       {
         name: "kill-after",

@@ -171,8 +171,11 @@ const KILL_AFTER_MS_DEFAULT = 5_000;
  * reconnecting, and for renewals, which are sent when a third of the time has passed.
  */
 const CLEAN_UP_SHARE_MAX = 1 / 2;
-/** By default the grace is at least this many times as long: leaving a silent daemon takes half of it. */
-const GRACE_FACTOR = 3;
+/**
+ * By default the grace is at least this many times as long: noticing a silent daemon takes half of it, and
+ * trying that address again up to a sixth.
+ */
+const GRACE_FACTOR = 4;
 /** The reserve for killing processes: a share of the shortest time, and at most this many milliseconds. */
 const RESERVE_SHARE = 1 / 20;
 const RESERVE_MS_MAX = 250;
@@ -207,8 +210,8 @@ export type GivenTimes =
  * ```ts
  * import { equal } from "node:assert/strict";
  *
- * equal(fitTimes({ isGentle: true, graceMs: 6_000 }).killAfterMs, 2_000);
- * equal(fitTimes({ isGentle: true, killAfterMs: 30_000 }).graceMs, 90_000);
+ * equal(fitTimes({ isGentle: true, graceMs: 6_000 }).killAfterMs, 1_500);
+ * equal(fitTimes({ isGentle: true, killAfterMs: 30_000 }).graceMs, 120_000);
  * equal(fitTimes({ isGentle: true, everyMs: 72_000_000 }).graceMs, 600_000);
  * ```
  *

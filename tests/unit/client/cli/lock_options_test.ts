@@ -125,9 +125,9 @@ Deno.test("fitTimes lets the defaults give way to what was said", () => {
     return [graceMs, killAfterMs];
   };
   deepEqual(fitted({}), [30_000, 5_000]);
-  deepEqual(fitted({ graceMs: 3_000 }), [3_000, 1_000]);
-  deepEqual(fitted({ killAfterMs: 30_000 }), [90_000, 30_000]);
-  deepEqual(fitted({ killAfterMs: 9_000 }), [30_000, 9_000]);
+  deepEqual(fitted({ graceMs: 3_000 }), [3_000, 750]);
+  deepEqual(fitted({ killAfterMs: 30_000 }), [120_000, 30_000]);
+  deepEqual(fitted({ killAfterMs: 7_000 }), [30_000, 7_000]);
   deepEqual(fitted({ ttlMs: 2_000 }), [30_000, 1_000]);
   deepEqual(fitted({ maxHoldMs: 1_000 }), [30_000, 500]);
   // Without a grace nothing can be foreseen, so nothing limits the time to tidy.
@@ -150,11 +150,15 @@ Deno.test("fitTimes asks nobody to end where the command is killed at once", () 
   ok(times.leadMs <= 100);
 });
 
-Deno.test("fitTimes by default leaves half of the grace to go from a silent daemon to another", () => {
+Deno.test("fitTimes by default leaves time to go from a silent daemon to another", () => {
   for (const ms of [1_000, 3_000, 10_000, 15_000, 30_000, 600_000]) {
     for (const given of [{ graceMs: ms }, { killAfterMs: ms }]) {
       const { graceMs, leadMs } = fitTimes({ ...GENTLE, ...given });
-      ok(withoutMargin(graceMs) - leadMs > graceMs / 2, JSON.stringify(given));
+      // Half of the grace to notice the silence; a long one has a sixth more to try that address again.
+      ok(
+        withoutMargin(graceMs) - leadMs > graceMs * (graceMs < 10_000 ? 1 / 2 : 2 / 3),
+        JSON.stringify(given),
+      );
     }
   }
 });
