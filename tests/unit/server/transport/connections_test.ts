@@ -189,70 +189,51 @@ Deno.test("[P-88] Connections cuts the oldest stranger first, also if it has jus
   deepEqual(cut, [0]);
 });
 
-for (const limit of ["connectionsMax", "connectionsPerAddressMax"]) {
-  Deno.test(`[H-23] [P-88] Connections at ${limit} has room for hundreds of renewals that come together`, () => {
-    const { connections, connection: other } = setUp();
-    connections.gone(other);
-    Object.assign(connections.limits, {
-      connectionsMax: 20_000,
-      connectionsPerAddressMax: 20_000,
-      [limit]: 5_000,
-    });
-    let cuts = 0;
-    const enter = () => {
-      const connection = { peer: "192.0.2.1", cut: () => void cuts++ };
-      connections.enterHttp(connection);
-      return connection;
-    };
-    for (let count = 0; count < 5_000; count++) connections.setBusy(enter(), "192.0.2.1");
-    for (let count = 0; count < 266; count++) enter();
-    equal(cuts, 0);
-    enter();
-    equal(cuts, 1);
-  });
-}
-
-Deno.test("[H-23] [P-88] Connections cuts no lone silent connection for floods from many other addresses", () => {
+/** Makes empty connections with those limits. `cut` has the address of each HTTP connection that was cut. */
+function setUpHttp(limits: Partial<Connections["limits"]>) {
   const { connections, connection: other } = setUp();
   connections.gone(other);
-  Object.assign(connections.limits, { connectionsMax: 100 });
-  const cut = new Set<string>();
+  Object.assign(connections.limits, { connectionsMax: 20_000, connectionsPerAddressMax: 20_000 }, limits);
+  const cut: string[] = [];
   const enter = (peer: string) => {
     const connection = {
       peer,
       cut() {
-        cut.add(peer);
+        cut.push(peer);
         connections.leaveHttp(connection);
       },
     };
     connections.enterHttp(connection);
+    return connection;
   };
+  return { connections, cut, enter };
+}
+
+for (const limit of ["connectionsMax", "connectionsPerAddressMax"]) {
+  Deno.test(`[H-23] [P-88] Connections at ${limit} has room for hundreds of renewals that come together`, () => {
+    const { connections, cut, enter } = setUpHttp({ [limit]: 5_000 });
+    for (let count = 0; count < 5_000; count++) connections.setBusy(enter("192.0.2.1"), "192.0.2.1");
+    for (let count = 0; count < 266; count++) enter("192.0.2.1");
+    equal(cut.length, 0);
+    enter("192.0.2.1");
+    equal(cut.length, 1);
+  });
+}
+
+Deno.test("[H-23] [P-88] Connections cuts no lone silent connection for floods from many other addresses", () => {
+  const { cut, enter } = setUpHttp({ connectionsMax: 100 });
   enter("192.0.2.2");
   for (let count = 0; count < 1_000; count++) enter(`198.51.100.${count % 20}`);
-  deepEqual([cut.size, cut.has("192.0.2.2")], [20, false]);
+  deepEqual([new Set(cut).size, cut.includes("192.0.2.2")], [20, false]);
 });
 
 Deno.test("[H-23] [P-88] Connections cuts only the flood of an address, however many others wait in line", () => {
   for (const busy of [0, 9_000, 9_900, 10_000]) {
-    const { connections, connection: other } = setUp();
-    connections.gone(other);
-    Object.assign(connections.limits, { connectionsMax: 10_000, connectionsPerAddressMax: 20_000 });
-    const cut = new Set<string>();
-    const enter = (peer: string) => {
-      const connection = {
-        peer,
-        cut() {
-          cut.add(peer);
-          connections.leaveHttp(connection);
-        },
-      };
-      connections.enterHttp(connection);
-      return connection;
-    };
+    const { connections, cut, enter } = setUpHttp({ connectionsMax: 10_000 });
     for (let count = 0; count < busy; count++) connections.setBusy(enter("192.0.2.1"), "192.0.2.1");
     for (let count = 0; count < 500; count++) enter(`2001:db8:${count}::`);
     for (let count = 0; count < 11_000 - busy; count++) enter("198.51.100.1");
-    deepEqual([...cut], ["198.51.100.1"], `${busy} busy`);
+    deepEqual([...new Set(cut)], ["198.51.100.1"], `${busy} busy`);
   }
 });
 
