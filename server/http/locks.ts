@@ -463,7 +463,9 @@ export class HttpLocks {
 
 /** Returns a short digest that distinguishes requests. A repetition may come from another host or process. */
 function digestOf({ command, session }: RestAcquire): string {
-  return createHash("sha256").update(JSON.stringify([command, session])).digest("base64");
+  // Many languages give the keys of a map another order in each process.
+  const labels = Object.entries(command.labels ?? {}).sort(([a], [b]) => a < b ? -1 : 1);
+  return createHash("sha256").update(JSON.stringify([{ ...command, labels }, session])).digest("base64");
 }
 
 /**

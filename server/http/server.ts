@@ -137,6 +137,7 @@ export class HttpServer {
       if (connection.last) return;
       if (!isFramedSurely(incoming)) [connection.last, outgoing.shouldKeepAlive] = [incoming, false];
       if (connection.requests.length === 0) connection.cutIn(Infinity);
+      connection.response = outgoing;
       connection.answered = this.#answer(connection, incoming, outgoing);
     });
     // An unknown `Expect` may be ignored (RFC 9110 section 10.1.1).
@@ -440,6 +441,8 @@ export class HttpServer {
     const first = error.rawPacket ?? new Uint8Array();
     const connection = this.#bySocket.get(socket);
     if (connection) connection.isRefused = true;
+    // A proxy would take a second answer for that of its next request.
+    if (connection?.response?.headersSent && !connection.response.req.complete) return socket.destroySoon();
     const earlier = connection?.beginning.trimStart();
     // Only the beginning of a request tells the protocol: a body may be anything.
     const [one, two] = earlier ? [] : first;
@@ -477,6 +480,8 @@ class Connection implements HttpConnection, Client {
   answered: Promise<void> = Promise.resolve();
   /** The request that is being answered, and the next one if its head was parsed with the end of that. */
   readonly requests: IncomingMessage[] = [];
+  /** The answer to its latest request. It may be sent before the body of that has come. */
+  response: ServerResponse | undefined;
   /** Whether it was told that its bytes are no HTTP. That takes the place of any answer that it is owed. */
   isRefused = false;
   /** The request after which it is closed, and nothing is parsed. */

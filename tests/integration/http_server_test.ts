@@ -1,5 +1,5 @@
 // Connections that ask nothing make room for those that do, and what keeps locks alive is always answered.
-import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
+import { deepEqual, doesNotMatch, equal, match, ok, rejects } from "node:assert/strict";
 import { once } from "node:events";
 import { Socket } from "node:net";
 import { connect as connectTls } from "node:tls";
@@ -644,6 +644,22 @@ Deno.test("[H-9] [P-38] a request that is refused for the bytes behind it is not
     match(await within("the refusal", readToEnd(socket)), /^HTTP\/1.1 400 /);
     const { held } = await observer.ask({ id: id++, op: "who", name });
     deepEqual(held.map(({ mode }: { mode: string }) => mode), modes, body);
+  }
+});
+
+Deno.test("a request that was answered before its body gets no second answer for a fault in that", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path);
+  for (const line of ["POST /nothing", "GET /livez", "GET /v1/events"]) {
+    for (const fault of ["no chunk\r\n", "5\r\nab"]) {
+      using socket = await Deno.connect({ port: daemon.httpPort });
+      const send = (text: string) => socket.write(new TextEncoder().encode(text));
+      await send(`${line} HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n`);
+      await within("the answer", socket.read(new Uint8Array("HTTP/1.1".length)));
+      await send(fault);
+      await socket.closeWrite();
+      doesNotMatch(await within("the end", readToEnd(socket)), /HTTP\/1.1/, line);
+    }
   }
 });
 

@@ -183,15 +183,17 @@ for (const atLeast of [undefined, 10_000]) {
   });
 }
 
-Deno.test("[H-9] [H-52] a request that is repeated from another host finds its lock", async () => {
+Deno.test("[H-9] [H-52] a request that is repeated from another host, its labels in another order, finds its lock", async () => {
   using bench = new LockBench();
   const { signal } = new AbortController();
-  const ask = (host: string) =>
+  const command = { id: 1, op: "acquire", names: ["x"], mode: "EX", wait: 0, ttl: 1_000 } as const;
+  const ask = (host: string, labels: Record<string, string>) =>
     bench.locks.acquire(
-      { command: { id: 1, op: "acquire", names: ["x"], mode: "EX", wait: 0, ttl: 1_000 }, client: { host } },
+      { command: { ...command, labels }, client: { host } },
       { caller: OPEN_ACCESS, profile: undefined, signal, idempotencyKey: "k" },
     );
-  equal(await ask("192.0.2.1"), await ask("192.0.2.2"));
+  equal(await ask("192.0.2.1", { a: "1", b: "2" }), await ask("192.0.2.2", { b: "2", a: "1" }));
+  await rejects(ask("192.0.2.1", { a: "2", b: "1" }), refusedAs("BAD_REQUEST"));
 });
 
 Deno.test("[H-9] a repetition gets no lock whose release is not answered yet", async () => {
