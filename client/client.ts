@@ -7,7 +7,7 @@ import { keepingAlive } from "./clock.ts";
 import { ConnectionError, LockError, LockLostError, LockTimeoutError, thrownHere } from "./errors.ts";
 import { backoffMs, type Failover, pause, type SessionWait } from "./failover.ts";
 import { lead, type Leader, leader, type LeadOptions, type TermBody } from "./leadership.ts";
-import { type AcquireOptions, ANSWER_MS, type Lock } from "./lock.ts";
+import { type AcquireOptions, ANSWER_MS, checkedOptions, type Lock, refusingGenerator } from "./lock.ts";
 import { parseDuration } from "./protocol/duration.ts";
 import { BREAK_LOCKS_MAX, LIFE_MS_MAX } from "./protocol/limits.ts";
 import type {
@@ -127,7 +127,7 @@ export class Requester {
    */
   async acquire(names: string | readonly string[], options: AcquireOptions = {}): Promise<Lock> {
     // All others are for the server, which refuses those that it does not know.
-    const { wait, signal, onYield, onExpiring: _told, renew: _renews, ...asked } = checked(options);
+    const { wait, signal, onYield, onExpiring: _told, renew: _renews, ...asked } = checkedOptions(options);
     const fields = {
       ...asked,
       ...(typeof names === "string" ? { name: names } : { names }),
@@ -205,7 +205,7 @@ export class Requester {
    */
   async tryAcquire(names: string | readonly string[], options: TryOptions = {}): Promise<Lock | null> {
     try {
-      return await this.acquire(names, { ...checked(options), wait: 0 });
+      return await this.acquire(names, { ...checkedOptions(options), wait: 0 });
     } catch (error) {
       if (error instanceof LockError && error.code === "BUSY") return null;
       throw error;
@@ -228,6 +228,7 @@ export class Requester {
    * @throws {LockLostError} when `body` succeeded but the lock was lost before it ended: its work was not
    *   guarded to the end. The result of `body` is the `result` of the error. Also in place of an `AbortError`
    *   of `body` after the loss.
+   * @throws {TypeError} when `body` is a generator: it would run after the release.
    * @throws like {@link acquire}.
    */
   request<T>(names: string | readonly string[], options: AcquireOptions, body: Body<T>): Promise<Awaited<T>>;
@@ -236,7 +237,7 @@ export class Requester {
     ...rest: [Body<T>] | [AcquireOptions, Body<T>]
   ): Promise<Awaited<T>> {
     const [options, body] = rest.length === 1 ? [{}, rest[0]] : rest;
-    return await runHolding(await this.acquire(names, options), body);
+    return await runHolding(await this.acquire(names, options), refusingGenerator(body));
   }
 
   /**
@@ -251,7 +252,7 @@ export class Requester {
    *
    * @throws the error of `body`: the work is then left to the next caller.
    * @throws {LockLostError} when `body` succeeded but the lock was lost before it ended.
-   * @throws {TypeError} when `every` is not a duration, or a text without a unit.
+   * @throws {TypeError} when `every` is not a duration, or a text without a unit; or `body` is a generator.
    * @throws like {@link acquire}; `BUSY` with `wait: 0` while another client does the work.
    */
   async once<T>(
@@ -271,7 +272,7 @@ export class Requester {
       if (error instanceof LockError && error.done) return { ran: false, done: error.done };
       throw error;
     }
-    return { ran: true, result: await runHolding(lock, body, () => lock.markDone()) };
+    return { ran: true, result: await runHolding(lock, refusingGenerator(body), () => lock.markDone()) };
   }
 
   /** Waits for a session for the rest of the wait. */
@@ -285,14 +286,6 @@ export class Requester {
       throw new LockTimeoutError({ code: "TIMEOUT", message: error.message, cause: error });
     }
   }
-}
-
-/** Returns options that are an object: other libraries take a function, or a time, in their place. */
-function checked<T>(options: T): T {
-  if (typeof options === "object") return options;
-  throw new TypeError(
-    `Cannot lock with a ${typeof options} as options: want { wait }, or request(name, options, body)`,
-  );
 }
 
 /**
@@ -482,7 +475,8 @@ export class Client extends Requester implements AsyncDisposable {
    *
    * @throws as {@link who}.
    */
-  async *list({ prefix }: ListOptions = {}): AsyncGenerator<NameState, void, undefined> {
+  async *list(options: ListOptions = {}): AsyncGenerator<NameState, void, undefined> {
+    const { prefix } = checkedOptions(options);
     let after: string | null | undefined;
     do {
       const page: ListAnswer = await ask(this.#failover, "list", { prefix, after });
@@ -529,7 +523,11 @@ export class Client extends Requester implements AsyncDisposable {
    * ```
    */
   watch(prefix: string = "", options: WatchOptions = {}): Watch {
-    return new Watch((prefix, listener) => this.#failover.watch(prefix, listener), prefix, options);
+    return new Watch(
+      (prefix, listener) => this.#failover.watch(prefix, listener),
+      prefix,
+      checkedOptions(options),
+    );
   }
 
   /** Campaigns for leadership. See the other overload. */
@@ -552,8 +550,9 @@ export class Client extends Requester implements AsyncDisposable {
    * @throws {LockError} when the name cannot be locked: `BAD_REQUEST`, `DENIED`, …
    */
   lead(name: string, options: LeadOptions, body: TermBody): Promise<void>;
-  lead(name: string, ...rest: [TermBody] | [LeadOptions, TermBody]): Promise<void> {
-    return rest.length === 1 ? lead(this, name, {}, rest[0]) : lead(this, name, ...rest);
+  async lead(name: string, ...rest: [TermBody] | [LeadOptions, TermBody]): Promise<void> {
+    const [options, body] = rest.length === 1 ? [{}, rest[0]] : rest;
+    await lead(this, name, checkedOptions(options), refusingGenerator(body));
   }
 
   /**

@@ -8,6 +8,7 @@ import { Client } from "./client.ts";
 import { type Clock, IDLE_CLOCK, keepingAlive, RUNTIME_CLOCK } from "./clock.ts";
 import { LockError } from "./errors.ts";
 import { Failover } from "./failover.ts";
+import { checkedOptions } from "./lock.ts";
 import { LIFE_MS_MAX } from "./protocol/limits.ts";
 import type { Labels } from "./protocol/messages.ts";
 import type { AccessKey } from "./session.ts";
@@ -134,7 +135,9 @@ export async function connectWith(
   const servers = list.split(/,(?= *\w+:)/).map(parseAddress);
   // A browser has no process, and its polyfill may say 0.
   const ownPid = (globalThis as { process?: { pid?: number } }).process?.pid || undefined;
-  const { name, host, pid = ownPid, accessKey, grace, reason, labels, signal, ...more } = options;
+  const { name, host, pid = ownPid, accessKey, grace, reason, labels, signal, ...more } = checkedOptions(
+    options,
+  );
   const { connectTimeoutMs = CONNECT_MS_DEFAULT, reconnect = true, ...ofDialer } = more;
   checkTime("within", connectTimeoutMs, 1, CONNECT_MS_MAX);
   if (grace !== undefined && grace !== 0) checkTime("with a grace of", grace, GRACE_MS_MIN, LIFE_MS_MAX);
@@ -178,6 +181,7 @@ async function openDialer(
 }
 
 function checkTime(what: string, ms: number, min: number, max: number): void {
-  if (ms >= min && ms <= max) return;
-  throw new RangeError(`Cannot connect ${what} ${ms} ms: not a number from ${min} to ${max}`);
+  if (typeof ms === "number" && ms >= min && ms <= max) return;
+  const shown = typeof ms === "string" ? `"${ms}"` : ms;
+  throw new RangeError(`Cannot connect ${what} ${shown} ms: not a number from ${min} to ${max}`);
 }

@@ -400,13 +400,15 @@ class SessionLock implements Lock {
     });
   }
 
-  async convert(mode: ModeName, { wait, signal }: ConvertOptions = {}): Promise<void> {
+  async convert(mode: ModeName, options: ConvertOptions = {}): Promise<void> {
+    // Unknown ones are refused by name before anything is sent.
+    const { wait, signal, ...unknown } = checkedOptions(options);
     signal?.throwIfAborted();
     this.assertHeld();
     const { requests } = this.#session;
     const asked = requests.send(
       "convert",
-      { lock: this.id, mode, wait },
+      { ...unknown, lock: this.id, mode, wait },
       (answer) => this.#converted(answer),
     );
     const end = await endOfWait(this.#session, asked, { wait, signal });
@@ -884,4 +886,21 @@ async function endOfWait(
   // A try has no time that could be over: its caller must not think that another one has the lock.
   const reason = wait === 0 ? cause : new LockTimeoutError({ code: "TIMEOUT", message, cause });
   return { reason, isAnswered: false };
+}
+
+/** Returns options that are an object: other libraries take a function, a time or a signal in their place. */
+export function checkedOptions<T>(options: T): T {
+  const kind = "aborted" in Object(options) ? "signal" : typeof options;
+  if (kind === "object") return options;
+  const hint = kind === "function" ? ", or request(name, options, body)" : "";
+  throw new TypeError(`Cannot take a ${kind} as options: want an object with their names${hint}`);
+}
+
+/** Wraps `body` to throw a TypeError when it is a generator: its work would begin after the release. */
+export function refusingGenerator<A, T>(body: (held: A) => T): (held: A) => T {
+  return (held) => {
+    const result = body(held);
+    if (!/Generator]$/.test(Object.prototype.toString.call(result))) return result;
+    throw new TypeError("Cannot run a generator under a lock: want a function that does the work");
+  };
 }

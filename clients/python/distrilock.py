@@ -271,11 +271,7 @@ class Client:
                 lock = stack.enter_context(self.lock(name, **options))
             except LockDone:
                 return False
-            result = work(lock)
-            if inspect.iscoroutine(result):
-                result.close()
-            if inspect.isawaitable(result) or inspect.isgenerator(result) or inspect.isasyncgen(result):
-                raise TypeError("once() wants a function that has done the work when it returns")
+            _finished("once", work(lock))
             lock.set_done()
         return True
 
@@ -422,7 +418,23 @@ class _Block(contextlib._GeneratorContextManager):  # type: ignore[type-arg]
         tests = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
         if any(test(work) for test in tests):
             raise TypeError("lock() wants a function that has done the work when it returns")
-        return super().__call__(work)
+
+        # Another decorator may hide what it is.
+        @functools.wraps(work)
+        def checked(*args: Any, **keywords: Any) -> Any:
+            return _finished("lock", work(*args, **keywords))
+
+        return super().__call__(checked)
+
+
+def _finished(caller: str, result: Any) -> Any:
+    """Returns the result of work, or raises TypeError when it is work that is yet to be done."""
+    if inspect.iscoroutine(result):
+        result.close()
+    is_block = isinstance(result, contextlib._GeneratorContextManagerBase)
+    if is_block or inspect.isawaitable(result) or inspect.isgenerator(result) or inspect.isasyncgen(result):
+        raise TypeError(f"{caller}() wants a function that has done the work when it returns")
+    return result
 
 
 class Lock:

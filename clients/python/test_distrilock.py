@@ -125,6 +125,12 @@ class ClientTest(unittest.TestCase):
             self.assertRaises(TypeError, self.client.once, "undone", work, every=60)
             for lock in (self.client.lock, distrilock.lock):
                 self.assertRaises(TypeError, lambda: lock("a")(work))  # type: ignore[operator]
+        blocks = (contextlib.contextmanager(steps), contextlib.asynccontextmanager(later_steps))
+        for hidden in (lambda _: later(), lambda _: steps(), lambda _: later_steps(), *blocks):
+            self.assertRaisesRegex(TypeError, "once.. wants", self.client.once, "undone", hidden, every=60)
+            decorated = self.client.lock("a")(hidden)  # type: ignore[operator]
+            self.assertRaisesRegex(TypeError, "lock.. wants", decorated, None)
+        self.assertEqual(self.client.lock("a")(abs)(-1), 1)  # type: ignore[operator]
         self.assertTrue(self.client.once("undone", lambda _: None, every=60))
 
     def test_slots_let_several_hold_a_name(self) -> None:

@@ -36,15 +36,50 @@ Deno.test("Client.acquire sends what was asked for and gives the lock that was g
 });
 
 Deno.test("Client asks for no lock when its options are a function or a time, as other libraries have them", async () => {
-  const { client, server } = await openClient();
-  const refusal = { name: "TypeError", message: /^Cannot lock with a (function|number) as options: want / };
-  for (const odd of [() => {}, 200] as never[]) {
-    const asked = [client.acquire("a", odd), client.tryAcquire("a", odd), client.request("a", odd, () => {})];
+  const { client, server, lock } = await openLock();
+  const refusal = {
+    name: "TypeError",
+    message: /^Cannot take a (function|number|string|signal) as options: /,
+  };
+  for (const odd of [() => {}, 200, "a/", new AbortController().signal] as never[]) {
+    const asked = [
+      client.acquire("a", odd),
+      client.tryAcquire("a", odd),
+      client.request("a", odd, () => {}),
+      client.lead("a", odd, () => {}),
+      client.leader("a", odd).next(),
+      client.list(odd).next(),
+      Promise.try(() => client.watch("a", odd)),
+      lock.convert("PR", odd),
+    ];
     await Promise.all(asked.map((each) => rejects(each, refusal)));
   }
+  await rejects(lock.convert("PR", { timeout: 200 } as object), { code: "BAD_REQUEST", message: /timeout/ });
   const next = client.acquire("b");
-  server.grant(server.take("acquire"), 1);
-  equal((await next).id, 2);
+  const request = server.take("acquire");
+  deepEqual(request.names, ["b"]);
+  server.grant(request, 1);
+  await next;
+});
+
+Deno.test("Client refuses a generator as a body, which would run after the release, and marks nothing done", async () => {
+  const { client, server } = await openClient();
+  for (const body of [function* () {}, async function* () {}] as (() => unknown)[]) {
+    for (
+      const call of [
+        () => client.request("a", body),
+        () => client.once("a", { every: "1h" }, body),
+        () => client.lead("a", body),
+      ]
+    ) {
+      const refused = rejects(call(), { name: "TypeError", message: /^Cannot run a generator / });
+      server.grant(server.take("acquire"), 1);
+      await settle();
+      const release = server.take("release");
+      server.say({ id: release.id, ok: true, lock: release.lock });
+      await refused;
+    }
+  }
 });
 
 Deno.test("Client.once refuses a text without a unit: it may mean seconds or milliseconds", async () => {

@@ -51,6 +51,17 @@ Deno.test("connect says that it has no address when a variable is not set", asyn
   });
 });
 
+Deno.test("connect refuses a time that is a text, as from a variable, and options that are none", async () => {
+  const address = "distrilock://127.0.0.1:1";
+  for (const option of ["connectTimeoutMs", "grace"]) {
+    await rejects(connect(address, { [option]: "1500" }), {
+      name: "RangeError",
+      message: /"1500" ms: not a number/,
+    });
+  }
+  await rejects(connect(address, 150 as never), { name: "TypeError", message: /a number as options/ });
+});
+
 Deno.test("connect refuses an option that it does not know", async () => {
   await rejects(connect("distrilock://127.0.0.1:1", { graceMs: 10_000, connectTimeoutMs: 150 } as object), {
     name: "TypeError",
