@@ -163,7 +163,7 @@ export class Session implements Timed {
 
   /** Returns why a command is refused before it reaches the store, or undefined. */
   #refusal(command: Command): Fault | undefined {
-    const { kept, draining } = this.#sessions;
+    const { kept } = this.#sessions;
     const { id, op } = command;
     const lock = op === "acquire" ? id : "lock" in command ? command.lock : undefined;
     if (lock !== undefined && kept.has(this.id, lock)) {
@@ -186,8 +186,7 @@ export class Session implements Timed {
     const refusal = command.atLeast === undefined
       ? undefined
       : this.#sessions.refusalToKeep(command.atLeast, this.access);
-    const isLeaving = draining && !this.#sessions.staysToTheEnd(this);
-    if (refusal || !isLeaving) return refusal;
+    if (refusal || this.#sessions.mayWait(this)) return refusal;
     return { code: "DRAINING", message: "Cannot lock: the daemon leaves service" };
   }
 
@@ -298,7 +297,7 @@ export class Session implements Timed {
 
   #convert({ id: request, lock, mode, wait = Infinity }: Checked<"convert">, now: number): void {
     // A draining daemon waits for its holders, so no new request may wait.
-    const waitMs = this.#sessions.draining && !this.#sessions.staysToTheEnd(this) ? 0 : wait;
+    const waitMs = this.#sessions.mayWait(this) ? wait : 0;
     if (waitMs < wait) (this.triedConverts ??= new Set()).add(request);
     const command = { session: this.id, request, lock, mode, waitMs };
     this.#sessions.observer?.converts(command, now);

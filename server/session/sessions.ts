@@ -473,7 +473,7 @@ export class Sessions {
     let refused = 0;
     this.store.drain(now, (id) => {
       const session = this.#sessions.get(id);
-      if (session !== undefined && this.staysToTheEnd(session)) return true;
+      if (session !== undefined && this.mayWait(session)) return true;
       if (refused >= REFUSED_PER_TURN || this.#drained.has(id)) return true;
       this.#drained.add(id);
       refused += this.store.countsOf(id).waits;
@@ -491,6 +491,11 @@ export class Sessions {
     const { isShared, savesSessions } = this.store;
     const hasNext = !this.#isFinal || this.#guests.has(session);
     return session.graceMs > 0 && (isShared === true || (savesSessions === true && hasNext));
+  }
+
+  /** Whether a session may lock and wait now. A wait over HTTP would end with its daemon, unlike a lock. */
+  mayWait(session: Session): boolean {
+    return !this.draining || (this.staysToTheEnd(session) && session.transport !== "http");
   }
 
   /**

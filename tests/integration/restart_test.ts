@@ -420,6 +420,34 @@ Deno.test("[H-7] [H-15] a request that waits when its daemon ends gets nothing, 
   await new RestPeer(daemon).acquire({ name: "a", wait: 0 });
 });
 
+Deno.test("[H-15] SIGTERM refuses the waits and acquires of HTTP at once, though their locks go on", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path, ["--drain-timeout=1h"]);
+  const peer = new RestPeer(daemon);
+  // The daemon waits for its lock.
+  await using plain = await connectRaw(daemon, "tcp");
+  await plain.ask({ id: 1, op: "acquire", name: "terraform/a", mode: "PR" });
+  const { lock, key, session } = await peer.acquire({ name: "terraform/a", mode: "PR", ttl: 600_000 });
+  const convert = () =>
+    peer.ask(`POST /v1/locks/${lock}/convert`, { key, body: { mode: "EX", wait: 60_000 } });
+  const waits = [
+    peer.ask("POST /v1/locks", { body: { name: "terraform/a", wait: 60_000 } }),
+    peer.ask("LOCK /terraform/a?wait=60000", { body: { ID: "1" } }),
+  ];
+  await peer.untilWaiting("terraform/a", 2);
+  waits.push(convert());
+  await eventually(
+    "a conversion",
+    async () => (await peer.ask("GET /v1/names/terraform/a")).body.held[1].convertingTo,
+  );
+  daemon.kill("SIGTERM");
+  const answers = await within("the refusals", Promise.all(waits));
+  answers.push(await within("a refusal", convert()));
+  answers.push(await peer.ask("POST /v1/locks", { key, body: { name: "b", session } }));
+  deepEqual(answers.map(({ body }) => body.code), Array(5).fill("DRAINING"));
+  equal((await peer.ask(`POST /v1/locks/${lock}/renew`, { key })).status, 200);
+});
+
 Deno.test("[H-52] a state is unlocked at the next daemon; a lock of DoubleDutch ends with its own", async () => {
   using directory = temporaryDirectory();
   let daemon = await startDaemonProcess(directory.path);
