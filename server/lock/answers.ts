@@ -263,6 +263,7 @@ interface ToldRequest extends Pick<LockRequest, "id" | "sinceMs" | "endsMs"> {
   readonly wanted: Omit<Acquire, "session" | "request">;
   readonly places: readonly ToldPlace[];
   readonly conversion?: Pick<Conversion, "mode"> | undefined;
+  readonly isKept?: boolean;
 }
 
 /**
@@ -270,7 +271,8 @@ interface ToldRequest extends Pick<LockRequest, "id" | "sinceMs" | "endsMs"> {
  */
 export function partyOf(place: ToldPlace & { readonly request: ToldRequest }, epochMs: number): Party {
   const { request, resource } = place;
-  const { session, id, wanted: { owner, reason, labels, take }, conversion } = request;
+  const { session, id, wanted: { reason, labels, take }, conversion, isKept } = request;
+  const owner = isKept ? undefined : request.wanted.owner;
   const path = pathAt(request.wanted, resource.name);
   // At the directories above its path a lock has other modes and tokens.
   const { mode, token } = path === undefined
@@ -739,7 +741,8 @@ function* namesBehind(found: readonly Resource[], followed: Set<SessionLocks | s
   for (const waiter of first(undecided(found))) if (isFreeHere(waiter)) yield* namesOf(waiter.request);
   const sessions: SessionLocks[] = [];
   for (const { request } of first(heldPlaces(found))) {
-    const { session, wanted: { owner } } = request;
+    if (request.isKept) continue;
+    const { session, owner } = request;
     const actor = owner === undefined ? session : `${session.id} ${owner}`;
     if (followed.has(actor)) continue;
     followed.add(actor);

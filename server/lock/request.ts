@@ -136,6 +136,11 @@ export class LockRequest implements Timed {
     return Math.max(countsTtl ? Math.min(graceMs, this.ttlMs) : graceMs, this.wanted.atLeastMs ?? 0);
   }
 
+  /** Its owner, until its release: what is kept then ends by time, whatever that owner waits for. */
+  get owner(): string | undefined {
+    return this.isKept ? undefined : this.wanted.owner;
+  }
+
   /** How many of its places are enough. */
   get enough(): number {
     return this.wanted.take ?? this.places.length;

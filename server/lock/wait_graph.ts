@@ -141,13 +141,13 @@ function isWanted({ resource, mode, request: { conversion, state } }: Place): bo
 
 /** Ids of sessions contain no space. */
 function actorOf(request: LockRequest): Actor {
-  const { owner } = request.wanted;
+  const { owner } = request;
   return owner === undefined ? request : `${request.session.id} ${owner}`;
 }
 
 /** Returns all waits of the actor of a request. */
 export function waitsOf(request: LockRequest): Iterable<Waiter> {
-  const { owner } = request.wanted;
+  const { owner } = request;
   if (owner !== undefined) return request.session.waitsOfOwner.get(owner) ?? [];
   if (request.conversion) return [request.conversion];
   return request.state === "waiting" ? [request] : [];

@@ -1,6 +1,10 @@
 // What may be agreed of a lock beside its mode: a least hold, and work that is due once per period. Over both
 // transports, against a real daemon.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
+import { startOnEtcd } from "../support/daemon.ts";
+import { eventually } from "../support/eventually.ts";
+import { FakeEtcd } from "../support/fake_etcd.ts";
+import { connectRaw, type RawPeer } from "../support/raw_peer.ts";
 import { rule } from "../support/stage.ts";
 
 rule("[P-100] a name stays taken, and others see until when", async ({ connect }) => {
@@ -14,6 +18,41 @@ rule("[P-100] a name stays taken, and others see until when", async ({ connect }
   await other.ask({ id: 3, op: "break", name: "a", token, reason: "now" });
   ok((await other.ask({ id: 4, op: "acquire", name: "a", wait: 0 })).ok);
 });
+
+for (const [kind, terms] of Object.entries({ name: {}, path: { tree: true }, slot: { slots: 1 } })) {
+  const title = `[P-100] [P-33] a ${kind} that stays taken after its release is in no circle of its owner`;
+  rule(title, async ({ connect }) => await waitForKept(await connect(), await connect(), terms));
+  Deno.test(`${title} (two daemons of a cluster)`, async () => {
+    const etcd = new FakeEtcd();
+    await using first = await startOnEtcd({ etcd });
+    await using second = await startOnEtcd({ etcd, run: "second" });
+    await using one = await connectRaw(first, "tcp");
+    await using other = await connectRaw(second, "tcp");
+    await waitForKept(one, other, terms);
+  });
+}
+
+/** Has its former owner wait for a lock that is kept, and then another owner for which that one waits. */
+async function waitForKept(one: RawPeer, other: RawPeer, terms: object): Promise<void> {
+  const [a, b] = [{ op: "acquire", name: "a", ...terms }, { op: "acquire", name: "b" }];
+  await one.ask({ id: 2, ...a, owner: "x", atLeast: 600_000 });
+  await other.ask({ id: 2, ...b, owner: "y" });
+  equal((await one.ask({ id: 3, ...a, owner: "x" })).error.code, "DEADLOCK");
+  await one.ask({ id: 4, op: "release", lock: 2 });
+  equal((await one.ask({ id: 5, ...a, owner: "x", wait: 50 })).error.code, "TIMEOUT");
+  const forB = one.ask({ id: 6, ...b, owner: "x" });
+  let id = 10;
+  const who = (name: string) => one.ask({ id: id++, op: "who", name });
+  await eventually("a wait for b", async () => (await who("b")).waitingCount === 1);
+  const forA = other.ask({ id: 3, ...a, owner: "y" });
+  await eventually("a wait for a", async () => (await who("a")).waitingCount === 1);
+  const [{ token, owner }] = (await who("a")).held;
+  equal(owner, undefined);
+  await one.ask({ id: id++, op: "break", name: "a", token, reason: "now" });
+  ok((await forA).ok);
+  await other.ask({ id: 4, op: "release", lock: 2 });
+  ok((await forB).ok);
+}
 
 rule("[P-104] a slot has its number and token, and others see who has which", async ({ connect }) => {
   const [one, other] = [await connect(), await connect()];

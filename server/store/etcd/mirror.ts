@@ -456,6 +456,7 @@ export class Mirror {
       place.token = value?.token ?? entry.created;
       if (!value) continue;
       first = value;
+      request.isKept = value.isKept ?? false;
       request.sinceMs = this.#monotonic(value);
       request.endsMs = request.sinceMs + (value.lifeMs ?? Infinity);
     }
