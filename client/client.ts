@@ -6,7 +6,7 @@
 import { keepingAlive } from "./clock.ts";
 import { ConnectionError, LockError, LockLostError, LockTimeoutError, thrownHere } from "./errors.ts";
 import { backoffMs, type Failover, pause, type SessionWait } from "./failover.ts";
-import { lead, type Leader, leader, type LeadOptions, type TermBody } from "./leadership.ts";
+import { lead, LEAD_OPTIONS, type Leader, leader, type LeadOptions, type TermBody } from "./leadership.ts";
 import { type AcquireOptions, ANSWER_MS, checkedOptions, type Lock, refusingGenerator } from "./lock.ts";
 import { parseDuration } from "./protocol/duration.ts";
 import { BREAK_LOCKS_MAX, LIFE_MS_MAX } from "./protocol/limits.ts";
@@ -121,7 +121,7 @@ export class Requester {
    * @throws {LockError} when it was refused otherwise: `BUSY`, `DEADLOCK`, `QUEUE_FULL`, `BAD_REQUEST` for a
    *   bad name, …
    * @throws {LockLostError} when it was granted, but its `ttl` ran out on the way.
-   * @throws {TypeError} when `options` is no object.
+   * @throws {TypeError} when `options` is no object, or inherits some.
    * @throws the reason of `signal`, once the server confirmed that nothing is left of the wait, or was silent
    *   for 2 s.
    */
@@ -257,9 +257,10 @@ export class Requester {
    */
   async once<T>(
     name: string,
-    { every, ...options }: OnceOptions,
+    options: OnceOptions,
     body: Body<T>,
   ): Promise<OnceResult<Awaited<T>>> {
+    const { every } = checkedOptions(options);
     const everyMs = typeof every === "number" ? every : parseDuration(every, LIFE_MS_MAX);
     // The command line takes a text without a unit for seconds, and a number here is milliseconds.
     if (everyMs === undefined || (typeof every === "string" && /\d$/.test(every))) {
@@ -476,7 +477,7 @@ export class Client extends Requester implements AsyncDisposable {
    * @throws as {@link who}.
    */
   async *list(options: ListOptions = {}): AsyncGenerator<NameState, void, undefined> {
-    const { prefix } = checkedOptions(options);
+    const { prefix } = checkedOptions(options, ["prefix"]);
     let after: string | null | undefined;
     do {
       const page: ListAnswer = await ask(this.#failover, "list", { prefix, after });
@@ -526,7 +527,7 @@ export class Client extends Requester implements AsyncDisposable {
     return new Watch(
       (prefix, listener) => this.#failover.watch(prefix, listener),
       prefix,
-      checkedOptions(options),
+      checkedOptions(options, ["signal"]),
     );
   }
 
@@ -552,7 +553,7 @@ export class Client extends Requester implements AsyncDisposable {
   lead(name: string, options: LeadOptions, body: TermBody): Promise<void>;
   async lead(name: string, ...rest: [TermBody] | [LeadOptions, TermBody]): Promise<void> {
     const [options, body] = rest.length === 1 ? [{}, rest[0]] : rest;
-    await lead(this, name, checkedOptions(options), refusingGenerator(body));
+    await lead(this, name, checkedOptions<LeadOptions>(options, LEAD_OPTIONS), refusingGenerator(body));
   }
 
   /**

@@ -39,6 +39,18 @@ export interface LeadOptions
   readonly signal?: AbortSignal | undefined;
 }
 
+/** The names of all {@link LeadOptions}. */
+export const LEAD_OPTIONS = [
+  "value",
+  "signal",
+  "labels",
+  "owner",
+  "ttl",
+  "maxHold",
+  "onYield",
+  "onExpiring",
+] as const;
+
 /** The time for which a candidate leads. */
 export interface Term {
   /** Aborts when leadership is lost, as `lock.signal` does, and when the campaign has to end. */

@@ -226,7 +226,8 @@ export interface Lock extends AsyncDisposable {
    * Stores a text of at most 1,024 bytes of UTF-8 for later holders, on a lock of one name in `PW` or `EX`.
    * Later holders see it as invalid if this holder dies before it releases the lock.
    *
-   * @throws {LockError} with the code `BAD_REQUEST` for another lock or a longer text.
+   * @throws {LockError} with the code `BAD_REQUEST` for a longer text, or another lock: also one with
+   *   `tree` or `every`, as that of `once`.
    */
   setValue(text: string): Promise<void>;
   /**
@@ -401,14 +402,13 @@ class SessionLock implements Lock {
   }
 
   async convert(mode: ModeName, options: ConvertOptions = {}): Promise<void> {
-    // Unknown ones are refused by name before anything is sent.
-    const { wait, signal, ...unknown } = checkedOptions(options);
+    const { wait, signal } = checkedOptions(options, ["wait", "signal"]);
     signal?.throwIfAborted();
     this.assertHeld();
     const { requests } = this.#session;
     const asked = requests.send(
       "convert",
-      { ...unknown, lock: this.id, mode, wait },
+      { lock: this.id, mode, wait },
       (answer) => this.#converted(answer),
     );
     const end = await endOfWait(this.#session, asked, { wait, signal });
@@ -888,12 +888,24 @@ async function endOfWait(
   return { reason, isAnswered: false };
 }
 
-/** Returns options that are an object: other libraries take a function, a time or a signal in their place. */
-export function checkedOptions<T>(options: T): T {
-  const kind = "aborted" in Object(options) ? "signal" : typeof options;
-  if (kind === "object") return options;
-  const hint = kind === "function" ? ", or request(name, options, body)" : "";
-  throw new TypeError(`Cannot take a ${kind} as options: want an object with their names${hint}`);
+/**
+ * Returns options of which none would be ignored, or throws a TypeError. Other libraries take a function or a
+ * time in their place; a copy would lack inherited ones. `known`: all names, where the server checks none.
+ */
+export function checkedOptions<T>(options: T, known?: readonly (keyof T & string)[]): T {
+  const kind = typeof options;
+  if (kind !== "object") {
+    const hint = kind === "function" ? ", or request(name, options, body)" : "";
+    throw new TypeError(`Cannot take a ${kind} as options: want an object with their names${hint}`);
+  }
+  for (let at = options; (at = Object.getPrototypeOf(at)) && at !== Object.prototype;) {
+    // An object of another realm, as under jest, has another Object.prototype.
+    const name = Object.getOwnPropertyNames(at).find((name) => !(name in {}) && name !== "__proto__");
+    if (name) throw new TypeError(`Cannot take options that inherit ${name}: want a plain object`);
+  }
+  const unknown = known && Object.keys(options!).find((name) => !known.includes(name as never));
+  if (unknown) throw new TypeError(`Cannot take the option ${unknown}: want one of ${known.join(", ")}`);
+  return options;
 }
 
 /** Wraps `body` to throw a TypeError when it is a generator: its work would begin after the release. */

@@ -150,6 +150,8 @@ def _fields(**options: Any) -> Message:
         first, *others = option.split("_")
         if first == "on" and option not in _CALLBACKS:
             raise TypeError(f"Cannot use {option}: want one of {', '.join(_CALLBACKS)}")
+        if value is not None and first == "on" and (not callable(value) or _is_lazy(value)):
+            raise TypeError(f"Cannot use {option}={value!r}: want a plain function, for a thread to call")
         if value is not None and first != "on":
             value = round(_seconds(option, value) * 1000) if option in _SECONDS else value
             fields[first + "".join(map(str.title, others))] = value
@@ -159,7 +161,7 @@ def _fields(**options: Any) -> Message:
 def _seconds(option: str, value: Any) -> float:
     """Checks a time that a caller has given."""
     try:
-        is_time = math.isfinite(value) and value >= 0
+        is_time = value is not True and math.isfinite(value) and value >= 0
     except TypeError:
         is_time = False
     if not is_time:
@@ -415,8 +417,7 @@ class _Block(contextlib._GeneratorContextManager):  # type: ignore[type-arg]
         return super().__enter__()
 
     def __call__(self, work: Any) -> Any:
-        tests = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
-        if any(test(work) for test in tests):
+        if _is_lazy(work):
             raise TypeError("lock() wants a function that has done the work when it returns")
 
         # Another decorator may hide what it is.
@@ -425,6 +426,12 @@ class _Block(contextlib._GeneratorContextManager):  # type: ignore[type-arg]
             return _finished("lock", work(*args, **keywords))
 
         return super().__call__(checked)
+
+
+def _is_lazy(function: object) -> bool:
+    """Whether a call of a function does not run its body."""
+    tests = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
+    return any(test(function) for test in tests)
 
 
 def _finished(caller: str, result: Any) -> Any:

@@ -701,7 +701,7 @@ class ClientTest(unittest.TestCase):
             (functools.partial(lock.convert, "EX"), "wait"),
             *((acquire, option) for option in ("wait", "ttl", "max_hold", "at_least", "every")),
         ]
-        for (call, option), odd in itertools.product(calls, ("10s", "10", math.inf, [10], -1)):
+        for (call, option), odd in itertools.product(calls, ("10s", "10", math.inf, [10], -1, True)):
             with self.subTest(option=option, odd=odd), self.assertRaises(ValueError) as caught:
                 call(**{option: odd})
             self.assertEqual(str(caught.exception), f"Cannot use {option}={odd!r}: want a number of seconds")
@@ -730,6 +730,10 @@ class ClientTest(unittest.TestCase):
     def test_mistakes_that_would_go_unnoticed_are_refused(self) -> None:
         misspelt: Any = {"on_loss": print}
         self.assertRaisesRegex(TypeError, "Cannot use on_loss: want ", self.client.acquire, "a", **misspelt)
+        for callback in ("on_lost", "on_expiring", "on_yield"):
+            for odd in (asyncio.sleep, threading.Event()):
+                with self.assertRaisesRegex(TypeError, f"Cannot use {callback}=.*: want a plain function"):
+                    self.client.acquire("a", **{callback: odd})  # type: ignore[arg-type]
         self.assertRaisesRegex(TypeError, "wants every", self.client.once, "a", print, every=None)
         block = self.client.lock("a")
         with block:

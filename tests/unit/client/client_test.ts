@@ -35,31 +35,49 @@ Deno.test("Client.acquire sends what was asked for and gives the lock that was g
   ]);
 });
 
-Deno.test("Client asks for no lock when its options are a function or a time, as other libraries have them", async () => {
+Deno.test("Client asks for nothing with options that it would ignore, as other libraries have them", async () => {
   const { client, server, lock } = await openLock();
-  const refusal = {
-    name: "TypeError",
-    message: /^Cannot take a (function|number|string|signal) as options: /,
-  };
-  for (const odd of [() => {}, 200, "a/", new AbortController().signal] as never[]) {
-    const asked = [
-      client.acquire("a", odd),
-      client.tryAcquire("a", odd),
-      client.request("a", odd, () => {}),
-      client.lead("a", odd, () => {}),
-      client.leader("a", odd).next(),
-      client.list(odd).next(),
-      Promise.try(() => client.watch("a", odd)),
-      lock.convert("PR", odd),
-    ];
-    await Promise.all(asked.map((each) => rejects(each, refusal)));
+  const withAny = (odd: never) => [
+    client.acquire("a", odd),
+    client.tryAcquire("a", odd),
+    client.request("a", odd, () => {}),
+    client.once("a", odd, () => {}),
+  ];
+  const withFew = (odd: never) => [
+    client.lead("a", odd, () => {}),
+    client.leader("a", odd).next(),
+    client.list(odd).next(),
+    Promise.try(() => client.watch("a", odd)),
+    lock.convert("PR", odd),
+  ];
+  const allRefuse = (asked: Promise<unknown>[], message: RegExp) =>
+    Promise.all(asked.map((each) => rejects(each, { name: "TypeError", message })));
+  class Paths {
+    get tree() {
+      return true;
+    }
   }
-  await rejects(lock.convert("PR", { timeout: 200 } as object), { code: "BAD_REQUEST", message: /timeout/ });
-  const next = client.acquire("b");
-  const request = server.take("acquire");
-  deepEqual(request.names, ["b"]);
-  server.grant(request, 1);
-  await next;
+  for (
+    const [odd, message] of [
+      [() => {}, /a function as options/],
+      [200, /a number as options/],
+      ["a/", /a string as options/],
+      [new AbortController().signal, /options that inherit/],
+      [new Paths(), /options that inherit tree/],
+      [Object.create({ tree: true }), /options that inherit tree/],
+    ] as [never, RegExp][]
+  ) await allRefuse([...withAny(odd), ...withFew(odd)], message);
+  await allRefuse(withFew({ timeout: 200 } as never), /the option timeout: want one of/);
+  class Fields {
+    tree = true;
+  }
+  for (const options of [new Fields(), runInNewContext("({ tree: true })")]) {
+    const next = client.acquire("b", options);
+    const request = server.take("acquire");
+    deepEqual([request.names, request.tree], [["b"], true]);
+    server.grant(request, 1);
+    await next;
+  }
 });
 
 Deno.test("Client refuses a generator as a body, which would run after the release, and marks nothing done", async () => {
