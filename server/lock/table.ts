@@ -33,19 +33,20 @@ import {
   UntoldHolders,
 } from "./answers.ts";
 import { type Admission, type Claims, TRY_ADMISSION_MS } from "./claims.ts";
-import type {
-  Acquire,
-  Break,
-  Convert,
-  EffectSink,
-  Happening,
-  LockCommand,
-  Release,
-  Renew,
-  SessionId,
-  SessionTerms,
-  SetValue,
-  Spared,
+import {
+  type Acquire,
+  type Break,
+  type Convert,
+  type EffectSink,
+  type Happening,
+  type LockCommand,
+  OWN_REQUEST,
+  type Release,
+  type Renew,
+  type SessionId,
+  type SessionTerms,
+  type SetValue,
+  type Spared,
 } from "./commands.ts";
 import { CONFLICTS, covers, MODE_BIT, union } from "./mode.ts";
 import { modeAt, sortNames } from "./paths.ts";
@@ -836,6 +837,7 @@ export class LockTable {
       const expiresInMs = Math.max(0, Math.round(endsMs - now));
       return this.#emit({ type: "expiring", session: session.id, lock: id, expiresInMs });
     }
+    if (request.isKept) return this.release({ session: session.id, request: OWN_REQUEST, lock: id }, now);
     this.#lose([request.place], now, endsMs === sinceMs + maxHoldMs ? "max-hold" : "expired");
   }
 

@@ -286,12 +286,14 @@ export class Session implements Timed {
     }
     this.#lastReleaseAll = request;
     const locks = [...this.terms.keys()].filter((lock) => lock < request);
+    // The end of a kept lock's conversion may grant a wait: that stays, and is told after the answer.
+    const waiting = new Set(locks.length > 0 ? store.holdingsOf(this.id).waiting : []);
+    releasing.add(request);
     const keptNow = locks.filter((lock) => this.#keep(lock, now));
     for (const lock of keptNow) {
       store.release({ session: this.id, request: OWN_REQUEST, lock, isKept: true }, now);
     }
-    releasing.add(request);
-    const stays = (lock: number) => kept.has(this.id, lock);
+    const stays = (lock: number) => kept.has(this.id, lock) || waiting.has(lock);
     store.releaseAll(this.id, request, now, { stays, released: keptNow.length });
   }
 
@@ -545,7 +547,10 @@ export class KeptLocks {
     this.#ended.add(session);
     const revoked = this.#store.revokeSecret?.(session);
     const { locks, waiting } = this.#store.holdingsOf(session);
-    for (const target of waiting) this.#store.cancel(session, OWN_REQUEST, target, now);
+    // From the end of the queues, where conversions are first: no cancel may grant another of these waits.
+    const conversions = new Set(locks.flatMap(({ lock }) => this.#store.conversionsOf(session, lock)));
+    const inQueues = [...conversions, ...waiting.filter((id) => !conversions.has(id))];
+    for (const target of inQueues.reverse()) this.#store.cancel(session, OWN_REQUEST, target, now);
     for (const { lock } of locks) {
       const isKept = this.has(session, lock);
       // Its client has released it.

@@ -4,7 +4,7 @@ import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { startOnEtcd } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 import { FakeEtcd } from "../support/fake_etcd.ts";
-import { connectRaw, type RawPeer } from "../support/raw_peer.ts";
+import { connectRaw, type RawMessage, type RawPeer } from "../support/raw_peer.ts";
 import { rule } from "../support/stage.ts";
 
 rule("[P-100] a name stays taken, and others see until when", async ({ connect }) => {
@@ -19,17 +19,35 @@ rule("[P-100] a name stays taken, and others see until when", async ({ connect }
   ok((await other.ask({ id: 4, op: "acquire", name: "a", wait: 0 })).ok);
 });
 
-for (const [kind, terms] of Object.entries({ name: {}, path: { tree: true }, slot: { slots: 1 } })) {
-  const title = `[P-100] [P-33] a ${kind} that stays taken after its release is in no circle of its owner`;
-  rule(title, async ({ connect }) => await waitForKept(await connect(), await connect(), terms));
+/** Plays with two peers of a daemon on a directory, and with one at each of two daemons of a cluster. */
+function onBothStores(title: string, play: (one: RawPeer, other: RawPeer) => Promise<void>): void {
+  rule(title, async ({ connect }) => await play(await connect(), await connect()));
   Deno.test(`${title} (two daemons of a cluster)`, async () => {
     const etcd = new FakeEtcd();
     await using first = await startOnEtcd({ etcd });
     await using second = await startOnEtcd({ etcd, run: "second" });
     await using one = await connectRaw(first, "tcp");
     await using other = await connectRaw(second, "tcp");
-    await waitForKept(one, other, terms);
+    await play(one, other);
   });
+}
+
+/** Resolves to the state of a name once it fits. */
+async function whoOnce(peer: RawPeer, name: string, fits: (state: RawMessage) => unknown) {
+  let state: RawMessage;
+  await eventually(
+    `${fits} of ${name}`,
+    async () => fits(state = await peer.ask({ id: ++lastId, op: "who", name })),
+  );
+  return state;
+}
+let lastId = 100;
+
+for (const [kind, terms] of Object.entries({ name: {}, path: { tree: true }, slot: { slots: 1 } })) {
+  onBothStores(
+    `[P-100] [P-33] a ${kind} that stays taken after its release is in no circle of its owner`,
+    (one, other) => waitForKept(one, other, terms),
+  );
 }
 
 /** Has its former owner wait for a lock that is kept, and then another owner for which that one waits. */
@@ -41,18 +59,74 @@ async function waitForKept(one: RawPeer, other: RawPeer, terms: object): Promise
   await one.ask({ id: 4, op: "release", lock: 2 });
   equal((await one.ask({ id: 5, ...a, owner: "x", wait: 50 })).error.code, "TIMEOUT");
   const forB = one.ask({ id: 6, ...b, owner: "x" });
-  let id = 10;
-  const who = (name: string) => one.ask({ id: id++, op: "who", name });
-  await eventually("a wait for b", async () => (await who("b")).waitingCount === 1);
+  await whoOnce(one, "b", ({ waitingCount }) => waitingCount === 1);
   const forA = other.ask({ id: 3, ...a, owner: "y" });
-  await eventually("a wait for a", async () => (await who("a")).waitingCount === 1);
-  const [{ token, owner }] = (await who("a")).held;
+  const [{ token, owner }] = (await whoOnce(one, "a", ({ waitingCount }) => waitingCount === 1)).held;
   equal(owner, undefined);
-  await one.ask({ id: id++, op: "break", name: "a", token, reason: "now" });
+  await one.ask({ id: 7, op: "break", name: "a", token, reason: "now" });
   ok((await forA).ok);
   await other.ask({ id: 4, op: "release", lock: 2 });
   ok((await forB).ok);
 }
+
+onBothStores(
+  "[P-100] [P-45] a wait behind the conversion of a kept lock outlives the release of all",
+  async (one, other) => {
+    await other.ask({ id: 2, op: "acquire", name: "a", mode: "PR" });
+    await one.ask({ id: 2, op: "acquire", name: "a", mode: "CR", atLeast: 600_000 });
+    await one.say({ id: 3, op: "convert", lock: 2, mode: "EX" });
+    await whoOnce(other, "a", ({ held }) => held[1]?.convertingTo);
+    await one.say({ id: 4, op: "acquire", name: "a", mode: "PR" });
+    await whoOnce(other, "a", ({ waitingCount }) => waitingCount === 1);
+    await one.say({ id: 5, op: "releaseAll" });
+    const [conversion, all, grant] = [await one.hear(), await one.hear(), await one.hear()];
+    deepEqual([conversion.error?.code, all.released, grant.lock], ["CANCELLED", 1, 4]);
+    ok((await one.ask({ id: 6, op: "verify", lock: 4 })).ok);
+  },
+);
+
+onBothStores("[P-100] no wait of a session is granted while it ends with a kept lock", async (one, other) => {
+  await other.ask({ id: 2, op: "acquire", name: "a", mode: "PR" });
+  await one.ask({ id: 2, op: "acquire", name: "a", mode: "CR", atLeast: 600_000 });
+  await one.say({ id: 3, op: "convert", lock: 2, mode: "EX" });
+  await whoOnce(other, "a", ({ held }) => held[1]?.convertingTo);
+  for (const [index, mode] of ["PR", "EX", "PR"].entries()) {
+    await one.say({ id: 4 + index, op: "acquire", name: "a", mode });
+    await whoOnce(other, "a", ({ waitingCount }) => waitingCount === index + 1);
+  }
+  await other.ask({ id: 3, op: "watch", prefix: "a" });
+  one.end();
+  for (let count = 0; count < 4; count++) equal((await other.hear()).event, "gave-up");
+});
+
+onBothStores(
+  "[P-100] [P-59] the value of a writer that has died is not valid while its name stays taken",
+  async (one, other) => {
+    await one.ask({ id: 2, op: "acquire", name: "a", mode: "PW", atLeast: 600_000, owner: "x" });
+    await one.ask({ id: 3, op: "set", lock: 2, value: "half" });
+    one.end();
+    await whoOnce(other, "a", ({ held }) => held.length === 1 && held[0].owner === undefined);
+    const { value } = await other.ask({ id: 2, op: "acquire", name: "a", mode: "CR" });
+    deepEqual(value, { text: "half", valid: false });
+  },
+);
+
+onBothStores(
+  "[P-100] [P-50] a released lock is not lost when its time or session ends with its least hold",
+  async (one, other) => {
+    const atLeast = 2_000;
+    await one.ask({ id: 2, op: "watch", prefix: "" });
+    const locks = [[one, { ttl: atLeast }], [one, { maxHold: atLeast }], [other, {}]] as const;
+    for (const [index, [peer, terms]] of locks.entries()) {
+      const id = 3 + 2 * index;
+      await peer.ask({ id, op: "acquire", name: `a${index}`, atLeast, ...terms });
+      ok((await peer.ask({ id: id + 1, op: "release", lock: id })).ok);
+    }
+    other.end();
+    const heard = await Array.fromAsync({ length: 6 }, async () => (await one.hear()).event);
+    deepEqual(heard.sort(), [...Array(3).fill("granted"), ...Array(3).fill("released")]);
+  },
+);
 
 rule("[P-104] a slot has its number and token, and others see who has which", async ({ connect }) => {
   const [one, other] = [await connect(), await connect()];

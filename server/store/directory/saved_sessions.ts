@@ -331,7 +331,11 @@ export class SavedSessions {
     const id = `${request.session.id}.${request.id}`;
     if (request.state === "ended") return void entries.push([id, null]);
     entries.push([id, null, { client: request.session.client, graceMs: 0, sinceMs: 0 }]);
-    entries.push([id, request.id, savedRequest(request, epochMsOf(this.#options.clock))]);
+    const { wanted: { owner: _former, ...wanted }, ...saved } = savedRequest(
+      request,
+      epochMsOf(this.#options.clock),
+    );
+    entries.push([id, request.id, { wanted, ...saved }]);
   }
 
   /** All that is true now. */

@@ -2000,8 +2000,10 @@ export class EtcdStore implements Store {
   }
 
   #ended({ request, reason, why }: ClusterEvent & { readonly what: "ended" }): void {
-    if (reason === undefined) this.#answers.happened("released", request);
-    else this.#answers.happened(reason === "broken" ? "broken" : "lost", request, why ?? reason);
+    // The session of a kept lock ends together with its minimum hold.
+    if (reason === undefined || (request.isKept && reason === "session")) {
+      this.#answers.happened("released", request);
+    } else this.#answers.happened(reason === "broken" ? "broken" : "lost", request, why ?? reason);
     if (reason !== undefined && reason !== "session") this.#dropOldNote(request);
     const lock = this.#localOf(request);
     // The end of a session is reported separately.
@@ -2344,6 +2346,9 @@ export class EtcdStore implements Store {
     // The session has already released it.
     if (lock.isLeaving) return;
     const { dueMs, endsMs, grantedMs, session, id, wanted: { maxHoldMs = Infinity } } = lock;
+    if (dueMs >= endsMs && lock.isKept) {
+      return this.release({ session: session.id, request: OWN_REQUEST, lock: id });
+    }
     if (dueMs >= endsMs) return this.#expire(lock, endsMs === grantedMs + maxHoldMs ? "max-hold" : "expired");
     this.#setDue(lock, endsMs);
     if (now >= endsMs) return;

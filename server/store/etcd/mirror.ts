@@ -252,7 +252,8 @@ export class Mirror {
     const { open } = block;
     const isWriting = () => {
       const writer = this.requests.get(open ?? "");
-      return writer?.state === "held" && writer.places.some(({ resource }) => resource.name === name);
+      if (writer?.state !== "held" || writer.isKept) return false;
+      return writer.places.some(({ resource }) => resource.name === name);
     };
     const isDone = open === undefined || open === key || (mayBeWritten(block, { mode }) && isWriting());
     return { text: block.text, valid: block.valid && isDone };

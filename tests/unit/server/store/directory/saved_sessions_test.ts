@@ -912,13 +912,13 @@ for (const [kind, saves] of Object.entries(SAVES)) {
   });
 }
 
-Deno.test("[P-41] [P-100] a kept lock of a dead daemon is listed with its client", () => {
+Deno.test("[P-41] [P-100] a kept lock of a dead daemon is listed with its client, and no owner", () => {
   using bench = new StoreBench();
   const one = bench.daemon({ saves: true });
   const session = "job" as SessionId;
   one.store.openSession(session, { name: "rotate" }, bench.nowMs);
   const wanted = { names: ["x"], mode: "EX", waitMs: 0, atLeastMs: GRACE_MS } as const;
-  one.store.acquire({ session, request: 1, ...wanted }, bench.nowMs);
+  one.store.acquire({ session, request: 1, ...wanted, owner: "o" }, bench.nowMs);
   one.store.release({ session, request: 2, lock: 1, isKept: true }, bench.nowMs);
   one.work();
   one.kill();
@@ -926,7 +926,10 @@ Deno.test("[P-41] [P-100] a kept lock of a dead daemon is listed with its client
   other.store.list("s" as SessionId, 1, { prefix: "", after: "", shows: () => true, limit: 100 });
   const answer = other.effects.at(-1);
   ok(answer?.type === "listed");
-  deepEqual(answer.names[0]?.held.map(({ client }) => client), [{ name: "rotate" }]);
+  deepEqual(answer.names[0]?.held.map(({ client, owner }) => [client, owner]), [[
+    { name: "rotate" },
+    undefined,
+  ]]);
 });
 
 Deno.test("[P-41] [P-86] a list looks only at those locks of a dead daemon that it shows, also after a resume", () => {
