@@ -127,14 +127,15 @@ export class Requester {
    */
   async acquire(names: string | readonly string[], options: AcquireOptions = {}): Promise<Lock> {
     // All others are for the server, which refuses those that it does not know.
-    const { wait, signal, onYield, onExpiring: _told, renew: _renews, ...asked } = checkedOptions(options);
+    const { wait, signal, onYield, onExpiring, renew: _renews, ...asked } = checkedOptions(options);
+    checkCallbacks({ onYield, onExpiring }, arguments[2]);
     const fields = {
       ...asked,
       ...(typeof names === "string" ? { name: names } : { names }),
       reason: asked.reason ?? this.#defaults.reason,
       labels: asked.labels ?? this.#defaults.labels,
       owner: asked.owner ?? this.#defaults.owner,
-      yield: onYield && true,
+      yield: onYield ? true : undefined,
     };
     const { clock } = this.#failover;
     const startMs = clock.now();
@@ -205,6 +206,7 @@ export class Requester {
    */
   async tryAcquire(names: string | readonly string[], options: TryOptions = {}): Promise<Lock | null> {
     try {
+      checkCallbacks({}, arguments[2]);
       return await this.acquire(names, { ...checkedOptions(options), wait: 0 });
     } catch (error) {
       if (error instanceof LockError && error.code === "BUSY") return null;
@@ -285,6 +287,16 @@ export class Requester {
     } catch (error) {
       if (!(error instanceof ConnectionError) || clock.now() < untilMs) throw error;
       throw new LockTimeoutError({ code: "TIMEOUT", message: error.message, cause: error });
+    }
+  }
+}
+
+/** Throws a TypeError for a listener that is no function, and for a body, which only `request` would run. */
+function checkCallbacks(listeners: object, body: unknown): void {
+  if (typeof body === "function") checkedOptions(body);
+  for (const [name, listener] of Object.entries(listeners)) {
+    if (listener && typeof listener !== "function") {
+      throw new TypeError(`Cannot call ${name}: want a function`);
     }
   }
 }
@@ -552,7 +564,7 @@ export class Client extends Requester implements AsyncDisposable {
    */
   lead(name: string, options: LeadOptions, body: TermBody): Promise<void>;
   async lead(name: string, ...rest: [TermBody] | [LeadOptions, TermBody]): Promise<void> {
-    const [options, body] = rest.length === 1 ? [{}, rest[0]] : rest;
+    const [options = {}, body] = rest.length === 1 ? [{}, rest[0]] : rest;
     await lead(this, name, checkedOptions<LeadOptions>(options, LEAD_OPTIONS), refusingGenerator(body));
   }
 

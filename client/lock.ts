@@ -577,14 +577,14 @@ class SessionLock implements Lock {
   /** Warns the holder that the lock, or its session, will end soon. */
   warn(): void {
     const { onExpiring } = this.#listeners;
-    if (this.#held && onExpiring !== undefined) queueMicrotask(() => onExpiring(this));
+    if (this.#held && onExpiring) queueMicrotask(() => onExpiring(this));
   }
 
   /** Tells the holder that `by` waits for a name of the lock. */
   yieldTo(by: Party): void {
     const { onYield } = this.#listeners;
     if (this.#earlyWishes !== undefined) this.#earlyWishes.push(by);
-    else if (this.#held && onYield !== undefined) queueMicrotask(() => onYield(this, by));
+    else if (this.#held && onYield) queueMicrotask(() => onYield(this, by));
   }
 
   /** Called when the caller gets the lock: until it has it, no listener must give it away. */
@@ -893,7 +893,7 @@ async function endOfWait(
  * time in their place; a copy would lack inherited ones. `known`: all names, where the server checks none.
  */
 export function checkedOptions<T>(options: T, known?: readonly (keyof T & string)[]): T {
-  const kind = typeof options;
+  const kind = options === null ? "null" : typeof options;
   if (kind !== "object") {
     const hint = kind === "function" ? ", or request(name, options, body)" : "";
     throw new TypeError(`Cannot take a ${kind} as options: want an object with their names${hint}`);

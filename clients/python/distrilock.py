@@ -431,7 +431,7 @@ class _Block(contextlib._GeneratorContextManager):  # type: ignore[type-arg]
 def _is_lazy(function: object) -> bool:
     """Whether a call of a function does not run its body."""
     tests = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
-    return any(test(function) for test in tests)
+    return any(test(each) for test in tests for each in (function, type(function).__call__))
 
 
 def _finished(caller: str, result: Any) -> Any:
@@ -645,7 +645,9 @@ class Lock:
         if callback == "on_yield" and not self._is_handed_over:
             self._is_wanted = True  # It must not give the lock away before the caller has it.
         elif function is not None and not self._session.is_closing:
-            thread = threading.Thread(target=function, args=(self,), name=callback, daemon=True)
+            thread = threading.Thread(
+                target=lambda: _finished(callback, function(self)), name=callback, daemon=True
+            )
             self._session.callbacks.append(thread)
 
     def _ask_to_renew(self, ttl: Optional[float] = None) -> _Request:

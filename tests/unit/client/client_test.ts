@@ -61,6 +61,7 @@ Deno.test("Client asks for nothing with options that it would ignore, as other l
     const [odd, message] of [
       [() => {}, /a function as options/],
       [200, /a number as options/],
+      [null, /a null as options/],
       ["a/", /a string as options/],
       [new AbortController().signal, /options that inherit/],
       [new Paths(), /options that inherit tree/],
@@ -68,6 +69,11 @@ Deno.test("Client asks for nothing with options that it would ignore, as other l
     ] as [never, RegExp][]
   ) await allRefuse([...withAny(odd), ...withFew(odd)], message);
   await allRefuse(withFew({ timeout: 200 } as never), /the option timeout: want one of/);
+  await allRefuse(withAny({ every: "1h", onExpiring: "log" } as never), /Cannot call onExpiring/);
+  const withBody = [client.acquire, client.tryAcquire].map((call) =>
+    Reflect.apply(call, client, ["a", {}, () => {}])
+  );
+  await allRefuse(withBody, /or request\(name, options, body\)/);
   class Fields {
     tree = true;
   }
