@@ -316,9 +316,7 @@ function nameRoutes(parts: HttpParts): Routes {
       askOnce(parts, client, "described", readRest("who", params), (described) => {
         const { state, outside, outsideHolder, paths } = described;
         const { held, heldCount, slots = 1 } = state;
-        // Beyond those that are told there may be others; then it is held in any case.
-        const isHeld = heldCount >= slots &&
-          (heldCount > held.length || held.some(({ mode }) => mode !== "NL"));
+        const isHeld = heldCount >= slots && held.some(({ mode }) => mode !== "NL");
         return json({ ...state, free: outside === null && !isHeld, outside, outsideHolder, paths });
       }),
     "GET /v1/explain/*": ({ client, params }) =>

@@ -11,6 +11,7 @@ import {
   CYCLE_PARTIES_MAX,
   EXPLAIN_PARTIES_MAX,
   LIST_PAGE_PARTIES_MAX,
+  WHO_PARTIES_MAX,
 } from "../../client/protocol/limits.ts";
 import type {
   CycleParty,
@@ -352,6 +353,22 @@ export function nameState(all: Resources, name: string, most: number, epochMs: n
   }
   const slots = resources[0] && slotsOf(resources[0]);
   return { name, held, waiting, heldCount, waitingCount, ...(slots === undefined ? {} : { slots }) };
+}
+
+/**
+ * Describes a name for a who. The holder with the greatest token is never left out, unless it is in NL:
+ * callers tell from the holders whether the name is free, and who has it.
+ */
+export function whoState(all: Resources, name: string, epochMs: number): NameState {
+  const state = nameState(all, name, WHO_PARTIES_MAX, epochMs);
+  if (state.heldCount <= WHO_PARTIES_MAX) return state;
+  let [newest, newestAt, at] = [undefined as Place | undefined, 0, 0];
+  for (const place of heldPlaces(resourcesOf(all, name))) {
+    if (place.mode !== "NL" && place.token > (newest?.token ?? 0)) [newest, newestAt] = [place, at];
+    at++;
+  }
+  if (!newest || newestAt < WHO_PARTIES_MAX) return state;
+  return { ...state, held: state.held.with(-1, partyOf(newest, epochMs)) };
 }
 
 /** The places of unanswered requests for a name: with slots, one of each that waits. */

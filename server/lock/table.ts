@@ -338,7 +338,8 @@ export class LockTable {
     }
     this.#end(held, how);
     this.#emit({ type: "released", session, request, lock });
-    this.#answers.happened("released", held);
+    if (command.hasDied) this.#answers.happened("lost", held, "session");
+    else this.#answers.happened("released", held);
     for (const { resource } of held.places) this.#resettle(resource, now);
   }
 

@@ -285,7 +285,11 @@ export class Session implements Timed {
       return store.releaseAll(this.id, request, now, { stays: () => true });
     }
     this.#lastReleaseAll = request;
-    const locks = [...this.terms.keys()].filter((lock) => lock < request);
+    // The last conversion is cancelled first, so that none is granted.
+    const converts = (lock: number) => store.conversionsOf(this.id, lock)[0] ?? 0;
+    const locks = [...this.terms.keys()].filter((lock) => lock < request).sort((a, b) =>
+      converts(b) - converts(a)
+    );
     // The end of a kept lock's conversion may grant a wait: that stays, and is told after the answer.
     const waiting = new Set(locks.length > 0 ? store.holdingsOf(this.id).waiting : []);
     releasing.add(request);
@@ -549,8 +553,10 @@ export class KeptLocks {
     const { locks, waiting } = this.#store.holdingsOf(session);
     // From the end of the queues, where conversions are first: no cancel may grant another of these waits.
     const conversions = new Set(locks.flatMap(({ lock }) => this.#store.conversionsOf(session, lock)));
-    const inQueues = [...conversions, ...waiting.filter((id) => !conversions.has(id))];
-    for (const target of inQueues.reverse()) this.#store.cancel(session, OWN_REQUEST, target, now);
+    const place = (id: number) => conversions.has(id) ? 0 : 1;
+    for (const target of waiting.toSorted((a, b) => place(b) - place(a) || b - a)) {
+      this.#store.cancel(session, OWN_REQUEST, target, now);
+    }
     for (const { lock } of locks) {
       const isKept = this.has(session, lock);
       // Its client has released it.

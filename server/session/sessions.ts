@@ -612,6 +612,7 @@ export class Sessions {
       this.#agree(session, request, grant);
       return grant;
     }
+    session.terms.delete(request);
     // Released at the end of the command, since the store must not be called back now.
     this.kept.keep(session, request, this.#commandMs ?? this.clock.now());
     return { type: "refused", session: session.id, request, ...refusal };

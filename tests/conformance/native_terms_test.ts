@@ -1,6 +1,7 @@
 // What may be agreed of a lock beside its mode: a least hold, and work that is due once per period. Over both
 // transports, against a real daemon.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
+import { WHO_PARTIES_MAX } from "../../client/protocol/limits.ts";
 import { startOnEtcd } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 import { FakeEtcd } from "../support/fake_etcd.ts";
@@ -127,6 +128,70 @@ onBothStores(
     deepEqual(heard.sort(), [...Array(3).fill("granted"), ...Array(3).fill("released")]);
   },
 );
+
+for (const op of ["bye", "releaseAll"]) {
+  onBothStores(`[P-100] ${op} grants no conversion of a lock that stays taken`, async (one, other) => {
+    await other.ask({ id: 2, op: "acquire", name: "a", mode: "PR" });
+    for (const id of [2, 3, 4]) await one.ask({ id, op: "acquire", name: "a", mode: "CR", atLeast: 600_000 });
+    for (const [id, lock, mode] of [[5, 3, "CW"], [6, 2, "PR"], [7, 4, "PR"]] as const) {
+      await one.say({ id, op: "convert", lock, mode });
+      await whoOnce(other, "a", ({ held }) => held[lock - 1]?.convertingTo);
+    }
+    ok((await one.ask({ id: 8, op })).ok);
+    const { held } = await whoOnce(
+      other,
+      "a",
+      ({ held }) => !held.some((each: RawMessage) => each.convertingTo),
+    );
+    deepEqual(held.map(({ mode }: RawMessage) => mode), ["PR", "CR", "CR", "CR"]);
+  });
+}
+
+onBothStores(
+  "[P-55] [P-100] the other locks of a session that ends with a kept lock are lost",
+  async (one, other) => {
+    await one.ask({ id: 2, op: "acquire", name: "kept", atLeast: 600_000 });
+    await one.ask({ id: 3, op: "acquire", name: "a" });
+    await whoOnce(other, "a", ({ heldCount }) => heldCount === 1);
+    await other.ask({ id: 2, op: "watch", prefix: "a" });
+    one.end();
+    const { event, reason } = await other.hear();
+    deepEqual([event, reason], ["lost", "session"]);
+  },
+);
+
+Deno.test("[P-101] [P-45] a grant during a move that is refused as done counts for no release", async () => {
+  const etcd = new FakeEtcd();
+  await using second = await startOnEtcd({ etcd, run: "second" });
+  await using worker = await connectRaw(second, "tcp");
+  const job = { id: 2, op: "acquire", name: "a", every: 600_000 };
+  const hello = { id: 1, op: "hello", version: 1 };
+  await worker.ask(job);
+  let resume;
+  {
+    await using first = await startOnEtcd({ etcd });
+    await using late = await connectRaw(first, "tcp", { hello: false });
+    const { session, secret } = await late.ask({ ...hello, grace: 60_000 });
+    resume = { session, secret };
+    await late.say({ ...job, atLeast: 600_000 });
+    await whoOnce(worker, "a", ({ waitingCount }) => waitingCount === 1);
+  }
+  await worker.ask({ id: 3, op: "set", lock: 2, done: true });
+  await worker.ask({ id: 4, op: "release", lock: 2 });
+  await whoOnce(worker, "a", ({ heldCount, waitingCount }) => heldCount === 1 && waitingCount === 0);
+  await using late = await connectRaw(second, "tcp", { hello: false });
+  equal((await late.ask({ ...hello, resume })).error, undefined);
+  equal((await late.ask({ ...job, atLeast: 600_000 })).error.code, "DONE");
+  equal((await late.ask({ id: 3, op: "releaseAll" })).released, 0);
+});
+
+onBothStores("[P-40] no crowd in NL hides a holder", async (one, other) => {
+  const ids = Array.from({ length: WHO_PARTIES_MAX + 1 }, (_, index) => index + 2);
+  await Promise.all(ids.map((id) => one.ask({ id, op: "acquire", name: "a", mode: "NL" })));
+  const { token } = await other.ask({ id: 2, op: "acquire", name: "a" });
+  const { held } = await whoOnce(other, "a", ({ heldCount }) => heldCount === ids.length + 1);
+  deepEqual([held.length, held.at(-1).mode, held.at(-1).token], [WHO_PARTIES_MAX, "EX", token]);
+});
 
 rule("[P-104] a slot has its number and token, and others see who has which", async ({ connect }) => {
   const [one, other] = [await connect(), await connect()];

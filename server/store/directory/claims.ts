@@ -219,7 +219,7 @@ export class LocalClaims implements Claims {
 
   /**
    * Opens a file without a lock here. The file of a dead daemon is then removed like any idle
-   * file, but not before the end of its grace.
+   * file, but not before the end of its grace; by a later sweep while a journal has its lock.
    */
   sweep(fileName: string): void {
     const name = lockNameOf(fileName);

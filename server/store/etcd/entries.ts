@@ -259,6 +259,8 @@ export interface NoteValue {
   readonly token: number;
   /** Identifies the break. */
   readonly by?: string;
+  /** Whether its holder had released it: then it is told of no loss. */
+  readonly isKept?: boolean;
 }
 
 /** The value block of a name. */
@@ -364,6 +366,7 @@ export const parseNote = parserOf<NoteValue>({
   name: isText,
   token: isNumber,
   by: maybe(isText),
+  isKept: maybe(isFlag),
 });
 export const parseBlock = parserOf<BlockValue>({ text: isText, valid: isFlag, open: maybe(isText) });
 

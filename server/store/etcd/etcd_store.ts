@@ -39,7 +39,6 @@ import {
   locksToYield,
   type LockTableLimits,
   MANY_HOLDERS,
-  nameState,
   partyOf,
   pathHolders,
   refuseConversion,
@@ -48,6 +47,7 @@ import {
   refuseValue,
   renewed,
   UntoldHolders,
+  whoState,
 } from "../../lock/answers.ts";
 import {
   type Acquire,
@@ -181,6 +181,8 @@ const BLOCKER_MS = 200;
 const LOOK_MS = 50;
 /** How long a resume waits for that, in milliseconds: its client needs the time to ask another daemon. */
 const FOLLOW_MS = 500;
+/** By how much two daemons may disagree on the end of a minimum hold, in milliseconds. */
+const HOLD_SLACK_MS = 1_000;
 /** Number of a session's notes that are kept in any case: a break reads its note after it was written. */
 const NOTES_MIN = 10;
 /** Number of keys that one transaction deletes at most. */
@@ -682,7 +684,8 @@ export class EtcdStore implements Store {
       // The value stays marked as unfinished, since its writer is dead.
       if (hasDied) lock.openValue = undefined;
       lock.isKept = isKept;
-      if (!isKept) await this.#free(lock);
+      const { name, token } = lock.place;
+      if (!isKept) await this.#free(lock, hasDied ? { reason: "session", name, token } : undefined);
       else {
         const { openValue: text } = lock;
         const closed = text === undefined ? {} : { block: { text, valid: true } };
@@ -773,10 +776,10 @@ export class EtcdStore implements Store {
     return count;
   }
 
-  async #free(lock: LocalRequest): Promise<void> {
+  async #free(lock: LocalRequest, note?: NoteValue): Promise<void> {
     lock.isLeaving = true;
     if (lock.conversion) lock.conversion.isLeaving = true;
-    await this.#deleteLock(lock);
+    await this.#deleteLock(lock, note);
     this.#end(lock);
   }
 
@@ -926,7 +929,8 @@ export class EtcdStore implements Store {
       });
       const names = created.map(({ name }) => name);
       const lease = this.#mirror.sessions.get(id)?.lease ?? 0;
-      const plan = this.#transactions.break({ key, mode, names, paths, places: created }, lease, note);
+      const noted = place.request.isKept ? { ...note, isKept: true } : note;
+      const plan = this.#transactions.break({ key, mode, names, paths, places: created }, lease, noted);
       if (!(await this.#sessions.transactIf(isWanted, plan, caller))?.succeeded) return undefined;
       attempt.isDone = true;
     }
@@ -1480,7 +1484,7 @@ export class EtcdStore implements Store {
     for (const key of this.#mirror.notes.get(id) ?? []) {
       session.notes.push(this.#layout.note(key));
       const note = this.#mirror.note(key);
-      if (!note) continue;
+      if (!note || note.isKept) continue;
       const { name, token, reason, why } = note;
       const loss = { lock: splitId(key).request, name: withoutSlot(name), token, reason };
       lost.push(why === undefined ? loss : { ...loss, why });
@@ -1583,7 +1587,7 @@ export class EtcdStore implements Store {
 
   revokeSecret(id: SessionId): Promise<Fault | undefined> | void {
     const session = this.#sessions.all.get(id);
-    if (session?.terms.digest !== undefined) return this.#sessions.revokeSecret(session);
+    if (session) return this.#sessions.revokeSecret(session);
   }
 
   endSession(id: SessionId): Promise<Fault | undefined> | void {
@@ -1767,7 +1771,7 @@ export class EtcdStore implements Store {
 
   who(session: SessionId, request: number, name: string): void {
     this.#read({ session, request }, `look at ${name}`, () => {
-      const state = nameState(this.#mirror.resources, name, WHO_PARTIES_MAX, this.#epochMs);
+      const state = whoState(this.#mirror.resources, name, this.#epochMs);
       const about = { most: WHO_PARTIES_MAX, epochMs: this.#epochMs };
       const paths = pathHolders(this.#mirror.resources, name, about);
       const described = { type: "described", session, request, state, outside: null } as const;
@@ -2001,7 +2005,9 @@ export class EtcdStore implements Store {
 
   #ended({ request, reason, why }: ClusterEvent & { readonly what: "ended" }): void {
     // The session of a kept lock ends together with its minimum hold.
-    if (reason === undefined || (request.isKept && reason === "session")) {
+    const { isKept, sinceMs, wanted: { atLeastMs = 0 } } = request;
+    const isOver = isKept && this.#now + HOLD_SLACK_MS >= sinceMs + atLeastMs;
+    if (reason === undefined || (isOver && reason === "session")) {
       this.#answers.happened("released", request);
     } else this.#answers.happened(reason === "broken" ? "broken" : "lost", request, why ?? reason);
     if (reason !== undefined && reason !== "session") this.#dropOldNote(request);

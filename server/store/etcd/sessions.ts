@@ -97,6 +97,8 @@ export class EtcdSession {
   readonly notes: string[] = [];
   /** Resolves when all its tasks so far are done. */
   pending: Promise<void> = Promise.resolve();
+  /** Set by {@link EtcdSessions.end}; resolves when etcd has ended it. */
+  ended: Promise<Fault | undefined> | undefined;
   /** Resolves when all its reads are answered that etcd let through so far. */
   reading: Promise<void> = Promise.resolve();
   /** Its commands that are neither answered nor wait for locks of others. */
@@ -312,7 +314,8 @@ export class EtcdSessions {
     this.#forget(session);
     if (stage === "local") return undefined;
     this.#ending.add(session.id);
-    return await this.#inTime(this.#end(session, keys).finally(() => this.#ending.delete(session.id)));
+    session.ended = this.#end(session, keys).finally(() => this.#ending.delete(session.id));
+    return await this.#inTime(session.ended);
   }
 
   /** Resolves like `ending`, which goes on, or after some seconds to why the session has not ended yet. */
@@ -526,8 +529,9 @@ export class EtcdSessions {
   }
 
   /**
-   * Removes the digest of its secret from the key of a session, so that no daemon resumes it. Nothing else
-   * is done for the session before that. Resolves as {@link end} does, after the tasks that follow.
+   * Removes the digest of its secret, if any, from the key of a session, so that no daemon resumes it.
+   * Nothing else is done for the session before that. Resolves as {@link end} does, after the tasks that
+   * follow.
    */
   revokeSecret(session: EtcdSession): Promise<Fault | undefined> {
     session.isResumable = false;
@@ -535,11 +539,13 @@ export class EtcdSessions {
     session.opened = revoked.then(() => {}, () => {});
     return this.#inTime(revoked.then(async (fault) => {
       await session.pending;
-      return fault;
+      // They are given up if it ends meanwhile.
+      return fault ?? await session.ended;
     }));
   }
 
   async #revokeSecret(session: EtcdSession): Promise<Fault | undefined> {
+    if (session.terms.digest === undefined) return undefined;
     const key = this.#layout.session(session.id);
     // Also after etcd was silent for so long that this daemon has left the session to others.
     for (let attempt = 0; !this.#work.isClosed; attempt++) {

@@ -205,17 +205,21 @@ Deno.test({
     const options = { grace: 60_000, reconnect: false };
     await using one = await connect(daemon.url, options);
     await using two = await connect(daemon.url, options);
+    await using three = await connect(daemon.url, { reconnect: false });
     await using administrator = await connect(daemon.url);
     await one.acquire(one.session);
     await two.acquire(two.session, { atLeast: 3_000 });
+    await three.acquire(three.session, { atLeast: 3_000 });
     member!.signal("SIGSTOP");
     const [answer] = await Promise.all([
       peer.ask("POST /v1/kick", { body: { session: two.session, reason: "it hangs" } }),
-      rejects(administrator.administrator.kick(one.session, "it hangs"), { code: "STORE_UNAVAILABLE" }),
+      ...[one, three].map(({ session }) =>
+        rejects(administrator.administrator.kick(session, "it hangs"), { code: "STORE_UNAVAILABLE" })
+      ),
     ]);
     deepEqual([answer.status, answer.body.code], [503, "STORE_UNAVAILABLE"]);
     member!.signal("SIGCONT");
-    for (const { session } of [one, two]) {
+    for (const { session } of [one, two, three]) {
       await (await administrator.acquire(session, { wait: 15_000 })).release();
     }
   },

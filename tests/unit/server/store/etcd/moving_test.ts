@@ -655,6 +655,36 @@ Deno.test("[P-100] a late copy of a renewal does not undo the release of a lock 
   deepEqual([...adopted.kept?.keys() ?? []], [1]);
 });
 
+Deno.test("[P-100] [P-50] the break of a lock that is kept is no loss of a session that moves", async () => {
+  await using stage = new FakeEtcdStage();
+  const [one, two] = openAtFirst(stage);
+  const session = "a" as SessionId;
+  one.acquire({ session, request: 1, names: ["x"], mode: "EX", waitMs: 0, atLeastMs: 5_000 }, 0);
+  await stage.settle();
+  const { token } = one.holdingOf(session, 1)!;
+  one.release({ session, request: 2, lock: 1, isKept: true });
+  await stage.settle();
+  one.break({ session, request: 3, name: "x", token, reason: "now" });
+  await stage.settle();
+  const adopted = await adopt(two, "d1");
+  ok(adopted && "lost" in adopted);
+  deepEqual([adopted.lost, adopted.kept?.size], [[], 0]);
+});
+
+Deno.test("[P-100] [P-55] a least hold that ends early with its session is told as lost", async () => {
+  await using stage = new FakeEtcdStage();
+  const [one, two] = openAtFirst(stage);
+  const [session, heard] = ["a" as SessionId, [] as string[]];
+  two.watch(({ what }) => void heard.push(what), () => {});
+  one.acquire({ session, request: 1, names: ["x"], mode: "EX", waitMs: 0, atLeastMs: 60_000 }, 0);
+  await stage.settle();
+  one.release({ session, request: 2, lock: 1, isKept: true });
+  await stage.settle();
+  await one.endSession(session);
+  await stage.settle();
+  deepEqual(heard, ["granted", "lost"]);
+});
+
 Deno.test("[P-86] EtcdStore lets its sockets have a turn between large sessions that it takes over", async () => {
   await using stage = new FakeEtcdStage();
   const [one, two] = stage.stores as [EtcdStore, EtcdStore];
