@@ -536,11 +536,9 @@ export class Client extends Requester implements AsyncDisposable {
    * ```
    */
   watch(prefix: string = "", options: WatchOptions = {}): Watch {
-    return new Watch(
-      (prefix, listener) => this.#failover.watch(prefix, listener),
-      prefix,
-      checkedOptions(options, ["signal"]),
-    );
+    // Whatever has a signal will do: a controller, a lock, a term.
+    if (!options?.signal) checkedOptions(options, ["signal"]);
+    return new Watch((prefix, listener) => this.#failover.watch(prefix, listener), prefix, options);
   }
 
   /** Campaigns for leadership. See the other overload. */

@@ -246,7 +246,8 @@ class Client:
 
         Raises LockTimeout when `wait` ran out, another LockError when the lock is refused, and LockLost at
         the end of the block when the lock was lost before it. An exception of the block is never hidden.
-        As a decorator it raises TypeError for an `async def` or a generator: they run after the release.
+        As a decorator it raises TypeError for an `async def`, a generator, and a function that returns an
+        awaitable or a generator: they run after the release.
         """
         return _Block(self._hold, (names,), options)
 
@@ -431,7 +432,10 @@ class _Block(contextlib._GeneratorContextManager):  # type: ignore[type-arg]
 def _is_lazy(function: object) -> bool:
     """Whether a call of a function does not run its body."""
     tests = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
-    return any(test(each) for test in tests for each in (function, type(function).__call__))
+    try:
+        return any(test(each) for test in tests for each in (function, type(function).__call__))
+    except TypeError:  # a mock that passes for a function
+        return False
 
 
 def _finished(caller: str, result: Any) -> Any:

@@ -105,6 +105,8 @@ export interface Spared {
   readonly stays?: (lock: number) => boolean;
   /** How many of them count as released by the command. */
   readonly released?: number;
+  /** The session has ended: all its other locks are lost, whatever their ids, and their values invalid. */
+  readonly hasDied?: boolean;
 }
 
 /** Converts a held lock to another mode. */

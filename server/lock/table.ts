@@ -338,8 +338,7 @@ export class LockTable {
     }
     this.#end(held, how);
     this.#emit({ type: "released", session, request, lock });
-    if (command.hasDied) this.#answers.happened("lost", held, "session");
-    else this.#answers.happened("released", held);
+    this.#answers.happened("released", held);
     for (const { resource } of held.places) this.#resettle(resource, now);
   }
 
@@ -347,14 +346,20 @@ export class LockTable {
    * Releases the locks that a session requested before this command, and emits their number. So a retry of
    * the command releases no later locks. Waiting requests keep waiting.
    */
-  releaseAll(id: SessionId, command: number, now: number, { stays, released = 0 }: Spared = {}): void {
+  releaseAll(
+    id: SessionId,
+    command: number,
+    now: number,
+    { stays, released = 0, hasDied }: Spared = {},
+  ): void {
     const requests = [...this.sessions.get(id)?.requests.values() ?? []];
     const held = requests.filter((request) => {
-      return request.state === "held" && request.id < command && !stays?.(request.id);
+      return request.state === "held" && (hasDied || request.id < command) && !stays?.(request.id);
     });
     for (const request of held) {
-      this.#end(request, "released");
-      this.#answers.happened("released", request);
+      this.#end(request, hasDied ? "died" : "released");
+      if (hasDied) this.#answers.happened("lost", request, "session");
+      else this.#answers.happened("released", request);
     }
     const ended = held.map((request) => request.id);
     // Emitted before the session's own waits are granted, so that its client does not count those as

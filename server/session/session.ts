@@ -557,12 +557,12 @@ export class KeptLocks {
     for (const target of waiting.toSorted((a, b) => place(b) - place(a) || b - a)) {
       this.#store.cancel(session, OWN_REQUEST, target, now);
     }
-    for (const { lock } of locks) {
-      const isKept = this.has(session, lock);
-      // Its client has released it.
-      if (isKept && !terms.has(lock)) continue;
-      this.#store.release({ session, request: OWN_REQUEST, lock, isKept, hasDied: true }, now);
+    const stays = (lock: number) => this.has(session, lock);
+    // Those without terms were released by their client.
+    for (const { lock } of locks.filter(({ lock }) => stays(lock) && terms.has(lock))) {
+      this.#store.release({ session, request: OWN_REQUEST, lock, isKept: true, hasDied: true }, now);
     }
+    this.#store.releaseAll(session, OWN_REQUEST, now, { stays, hasDied: true });
     return revoked;
   }
 

@@ -152,11 +152,13 @@ onBothStores(
   async (one, other) => {
     await one.ask({ id: 2, op: "acquire", name: "kept", atLeast: 600_000 });
     await one.ask({ id: 3, op: "acquire", name: "a" });
+    await one.ask({ id: 4, op: "set", lock: 3, value: "half" });
     await whoOnce(other, "a", ({ heldCount }) => heldCount === 1);
     await other.ask({ id: 2, op: "watch", prefix: "a" });
     one.end();
     const { event, reason } = await other.hear();
     deepEqual([event, reason], ["lost", "session"]);
+    deepEqual((await other.ask({ id: 3, op: "acquire", name: "a" })).value, { text: "half", valid: false });
   },
 );
 
@@ -191,6 +193,20 @@ onBothStores("[P-40] no crowd in NL hides a holder", async (one, other) => {
   const { token } = await other.ask({ id: 2, op: "acquire", name: "a" });
   const { held } = await whoOnce(other, "a", ({ heldCount }) => heldCount === ids.length + 1);
   deepEqual([held.length, held.at(-1).mode, held.at(-1).token], [WHO_PARTIES_MAX, "EX", token]);
+});
+
+Deno.test("[P-100] a session that ends with a kept lock leaves only that in etcd, in few transactions", async () => {
+  const etcd = new FakeEtcd();
+  await using daemon = await startOnEtcd({ etcd });
+  await using peer = await connectRaw(daemon, "tcp");
+  await peer.ask({ id: 2, op: "acquire", name: "kept", atLeast: 600_000 });
+  const keys = etcd.keys();
+  for (let id = 3; id < 53; id++) await peer.ask({ id, op: "acquire", name: `a${id}` });
+  let sent = 0;
+  etcd.fate = () => (sent++, "fine");
+  ok((await peer.ask({ id: 53, op: "bye" })).ok);
+  deepEqual(etcd.keys(), keys);
+  ok(sent < 10, `${sent} transactions`);
 });
 
 rule("[P-104] a slot has its number and token, and others see who has which", async ({ connect }) => {

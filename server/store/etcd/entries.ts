@@ -198,6 +198,8 @@ export interface SessionValue {
   readonly sinceMs: number;
   /** The last attempt to resume it; absent: none. */
   readonly attempt?: number | undefined;
+  /** Whether it has ended: its key stays for its kept locks. */
+  readonly hasEnded?: boolean | undefined;
 }
 
 /**
@@ -330,6 +332,7 @@ export const parseSession = parserOf<SessionValue>({
   account: maybe(isText),
   sinceMs: isNumber,
   attempt: maybe(isNumber),
+  hasEnded: maybe(isFlag),
 });
 export const parseRequest = parserOf<RequestValue>({
   ...MOMENT,

@@ -684,8 +684,7 @@ export class EtcdStore implements Store {
       // The value stays marked as unfinished, since its writer is dead.
       if (hasDied) lock.openValue = undefined;
       lock.isKept = isKept;
-      const { name, token } = lock.place;
-      if (!isKept) await this.#free(lock, hasDied ? { reason: "session", name, token } : undefined);
+      if (!isKept) await this.#free(lock);
       else {
         const { openValue: text } = lock;
         const closed = text === undefined ? {} : { block: { text, valid: true } };
@@ -703,11 +702,11 @@ export class EtcdStore implements Store {
     session: SessionId,
     request: number,
     _now = 0,
-    { stays, released: kept = 0 }: Spared = {},
+    { stays, released: kept = 0, hasDied = false }: Spared = {},
   ): void {
     const reply = this.#owe({ session, request }, "release all");
     const locks = [...this.#sessions.all.get(session)?.requests.values() ?? []]
-      .filter(({ state, id }) => state === "held" && id < request);
+      .filter(({ state, id }) => state === "held" && (hasDied || id < request));
     // What an earlier one of these commands releases is only waited for: a client may send thousands.
     const earlier = new Set(locks.map(({ releasedWithAll }) => releasedWithAll));
     const rest = locks.filter(({ releasedWithAll }) => !releasedWithAll);
@@ -717,7 +716,7 @@ export class EtcdStore implements Store {
     const release = async () => {
       const groups: Promise<number>[] = [];
       for (const locks of this.#grouped(held)) {
-        groups.push(this.#freeTogether(locks, groups.at(-RELEASES_MAX)));
+        groups.push(this.#freeTogether(locks, { last: groups.at(-RELEASES_MAX), hasDied }));
       }
       const released = await Promise.all(groups);
       await Promise.all([noted, ...earlier]);
@@ -750,13 +749,17 @@ export class EtcdStore implements Store {
    * Releases locks of one session after `last` and all earlier commands for them; resolves to how many were
    * still held. One transaction releases those for which nobody waits and nothing has to be written.
    */
-  async #freeTogether(locks: readonly LocalRequest[], last?: Promise<unknown>): Promise<number> {
+  async #freeTogether(
+    locks: readonly LocalRequest[],
+    { last, hasDied }: { readonly last: Promise<unknown> | undefined; readonly hasDied: boolean },
+  ): Promise<number> {
     const earlier = Promise.all([last, ...locks.map(({ pending }) => pending)]);
     let count = 0;
     const free = async () => {
       await earlier;
       const held = locks.filter(({ state }) => state === "held");
       count = held.length;
+      if (hasDied) { for (const lock of held) lock.openValue = undefined; }
       const plain = held.filter((lock) => {
         return !lock.conversion && lock.openValue === undefined && this.#promotionsAfter(lock).length === 0;
       });
@@ -776,10 +779,10 @@ export class EtcdStore implements Store {
     return count;
   }
 
-  async #free(lock: LocalRequest, note?: NoteValue): Promise<void> {
+  async #free(lock: LocalRequest): Promise<void> {
     lock.isLeaving = true;
     if (lock.conversion) lock.conversion.isLeaving = true;
-    await this.#deleteLock(lock, note);
+    await this.#deleteLock(lock);
     this.#end(lock);
   }
 

@@ -492,7 +492,8 @@ export class Mirror {
       touched.add(resource.name);
       if (resource.empty) this.resources.delete(resource.name);
     }
-    const isSessionGone = sessionsGone.includes(session.id) || !this.sessions.has(session.id);
+    const known = this.sessions.get(session.id)?.value;
+    const isSessionGone = sessionsGone.includes(session.id) || !known || known.hasEnded === true;
     if (state === "waiting") return void events.push({ what: "gave-up", request, session: isSessionGone });
     const { reason, why } = this.note(id) ?? { reason: isSessionGone ? "session" as const : undefined };
     const ended = { what: "ended", request, ...(reason === undefined ? {} : { reason }) } as const;

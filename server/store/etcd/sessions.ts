@@ -529,7 +529,7 @@ export class EtcdSessions {
   }
 
   /**
-   * Removes the digest of its secret, if any, from the key of a session, so that no daemon resumes it.
+   * Marks the key of a session as ended, and removes the digest of its secret, so that no daemon resumes it.
    * Nothing else is done for the session before that. Resolves as {@link end} does, after the tasks that
    * follow.
    */
@@ -545,7 +545,6 @@ export class EtcdSessions {
   }
 
   async #revokeSecret(session: EtcdSession): Promise<Fault | undefined> {
-    if (session.terms.digest === undefined) return undefined;
     const key = this.#layout.session(session.id);
     // Also after etcd was silent for so long that this daemon has left the session to others.
     for (let attempt = 0; !this.#work.isClosed; attempt++) {
@@ -730,7 +729,7 @@ export class EtcdSessions {
     const { run, daemon } = this.#options;
     const terms = { leaseMs, graceMs, digest: isResumable ? digest : undefined, subject, account, sinceMs };
     const value: SessionValue = { run, daemon, client, attempt: attempt || undefined, ...terms };
-    return JSON.stringify(value);
+    return JSON.stringify(isResumable ? value : { ...value, hasEnded: true });
   }
 }
 
