@@ -227,7 +227,7 @@ export interface Lock extends AsyncDisposable {
    * Later holders see it as invalid if this holder dies before it releases the lock.
    *
    * @throws {LockError} with the code `BAD_REQUEST` for a longer text, or another lock: also one with
-   *   `tree` or `every`, as that of `once`.
+   *   `tree`, `slots` or `every`, as that of `once`.
    */
   setValue(text: string): Promise<void>;
   /**

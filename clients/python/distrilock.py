@@ -150,6 +150,8 @@ def _fields(**options: Any) -> Message:
         first, *others = option.split("_")
         if first == "on" and option not in _CALLBACKS:
             raise TypeError(f"Cannot use {option}: want one of {', '.join(_CALLBACKS)}")
+        if option in ("id", "op"):  # The server refuses other unknown ones.
+            raise TypeError(f"Cannot use {option}: there is no such option")
         if value is not None and first == "on" and (not callable(value) or _is_lazy(value)):
             raise TypeError(f"Cannot use {option}={value!r}: want a plain function, for a thread to call")
         if value is not None and first != "on":
@@ -161,7 +163,7 @@ def _fields(**options: Any) -> Message:
 def _seconds(option: str, value: Any) -> float:
     """Checks a time that a caller has given."""
     try:
-        is_time = value is not True and math.isfinite(value) and value >= 0
+        is_time = value is not True and math.isfinite(value) and 0 <= value < 1e9
     except TypeError:
         is_time = False
     if not is_time:

@@ -701,7 +701,7 @@ class ClientTest(unittest.TestCase):
             (functools.partial(lock.convert, "EX"), "wait"),
             *((acquire, option) for option in ("wait", "ttl", "max_hold", "at_least", "every")),
         ]
-        for (call, option), odd in itertools.product(calls, ("10s", "10", math.inf, [10], -1, True)):
+        for (call, option), odd in itertools.product(calls, ("10s", "10", math.inf, [10], -1, True, 1e10)):
             with self.subTest(option=option, odd=odd), self.assertRaises(ValueError) as caught:
                 call(**{option: odd})
             self.assertEqual(str(caught.exception), f"Cannot use {option}={odd!r}: want a number of seconds")
@@ -734,6 +734,9 @@ class ClientTest(unittest.TestCase):
             for odd in (asyncio.sleep, threading.Event()):
                 with self.assertRaisesRegex(TypeError, f"Cannot use {callback}=.*: want a plain function"):
                     self.client.acquire("a", **{callback: odd})  # type: ignore[arg-type]
+        for option in ("id", "op"):
+            with self.assertRaisesRegex(TypeError, f"Cannot use {option}: there is no such option"):
+                self.client.acquire("a", **{option: 1})  # type: ignore[arg-type]
         self.assertRaisesRegex(TypeError, "wants every", self.client.once, "a", print, every=None)
         block = self.client.lock("a")
         with block:

@@ -196,6 +196,12 @@ export class HttpLocks {
     return this.#replays.find(replayKey(caller, idempotencyKey), this.#parts.sessions.clock.now())?.living;
   }
 
+  /** Whether the caller had a lock with that idempotency key, which has ended. */
+  hasEnded(caller: Access, idempotencyKey: string): boolean {
+    const replay = this.#replays.find(replayKey(caller, idempotencyKey), this.#parts.sessions.clock.now());
+    return replay !== undefined && !replay.living;
+  }
+
   /** Returns the lock that the caller acquired with that {@link Asker.foundBy} at a daemon that has ended. */
   async foundBy(searcher: Searcher, text: string): Promise<HttpLock | undefined> {
     const { caller } = searcher;

@@ -11,7 +11,6 @@ import {
   CYCLE_PARTIES_MAX,
   EXPLAIN_PARTIES_MAX,
   LIST_PAGE_PARTIES_MAX,
-  WHO_PARTIES_MAX,
 } from "../../client/protocol/limits.ts";
 import type {
   CycleParty,
@@ -346,7 +345,7 @@ export function nameState(all: Resources, name: string, most: number, epochMs: n
     heldCount += resource.held.size - unanswered.length;
     waitingCount += unanswered.filter(({ orphan }) => !orphan).length;
   }
-  for (const place of heldPlaces(resources).take(most)) held.push(partyOf(place, epochMs));
+  for (const place of shownHolders(resources, most)) held.push(partyOf(place, epochMs));
   for (const place of undecided(resources)) {
     if (waiting.length === most) break;
     waiting.push(partyOf(place, epochMs));
@@ -356,19 +355,17 @@ export function nameState(all: Resources, name: string, most: number, epochMs: n
 }
 
 /**
- * Describes a name for a who. The holder with the greatest token is never left out, unless it is in NL:
- * callers tell from the holders whether the name is free, and who has it.
+ * Returns the first `most` holders. One with the greatest token outside NL is never left out: callers tell
+ * from the holders whether the name is free, and who has it.
  */
-export function whoState(all: Resources, name: string, epochMs: number): NameState {
-  const state = nameState(all, name, WHO_PARTIES_MAX, epochMs);
-  if (state.heldCount <= WHO_PARTIES_MAX) return state;
-  let [newest, newestAt, at] = [undefined as Place | undefined, 0, 0];
-  for (const place of heldPlaces(resourcesOf(all, name))) {
-    if (place.mode !== "NL" && place.token > (newest?.token ?? 0)) [newest, newestAt] = [place, at];
-    at++;
+function shownHolders(found: readonly Resource[], most: number): Place[] {
+  const shown: Place[] = [];
+  let newest: Place | undefined;
+  for (const place of heldPlaces(found)) {
+    if (shown.length < most) shown.push(place);
+    if (place.mode !== "NL" && place.token > (newest?.token ?? 0)) newest = place;
   }
-  if (!newest || newestAt < WHO_PARTIES_MAX) return state;
-  return { ...state, held: state.held.with(-1, partyOf(newest, epochMs)) };
+  return newest && !shown.includes(newest) ? shown.with(-1, newest) : shown;
 }
 
 /** The places of unanswered requests for a name: with slots, one of each that waits. */
@@ -561,6 +558,7 @@ export function refuseConversion(
 /** Returns a refusal if the holder of a lock in `mode` may not set a value. */
 export function refuseValue(held: Several, mode: Mode): Fault | undefined {
   const subject = `Cannot set the value of ${nameOf(held)}`;
+  if (held.wanted.slots !== undefined) return { code: "BAD_REQUEST", message: `${subject}: it has slots` };
   if (held.places.length > 1) {
     return { code: "BAD_REQUEST", message: `${subject}: ${whatHasSeveral(held)}` };
   }
@@ -703,7 +701,7 @@ export function explain(name: string, options: ExplanationOptions): ExplainedNam
 }
 
 function explainHolders(found: readonly Resource[], state: NameState): Omit<ExplainedName, "outside"> {
-  const holders = first(heldPlaces(found));
+  const holders = shownHolders(found, EXPLAIN_PARTIES_MAX);
   const waiters = first(undecided(found));
   const blockers = (waiter: Place) => {
     return waiter.request.wanted.slots || isFreeHere(waiter)
@@ -757,7 +755,7 @@ function refs(places: Iterable<Place>): PartyRef[] {
 function* namesBehind(found: readonly Resource[], followed: Set<SessionLocks | string>): Generator<string> {
   for (const waiter of first(undecided(found))) if (isFreeHere(waiter)) yield* namesOf(waiter.request);
   const sessions: SessionLocks[] = [];
-  for (const { request } of first(heldPlaces(found))) {
+  for (const { request } of shownHolders(found, EXPLAIN_PARTIES_MAX)) {
     if (request.isKept) continue;
     const { session, owner } = request;
     const actor = owner === undefined ? session : `${session.id} ${owner}`;

@@ -38,6 +38,11 @@ export function isBelow(name: string): boolean {
   return name.endsWith(EVERYTHING);
 }
 
+/** Returns the path of a name that stands for everything below it; any other name as it is. */
+export function withoutBelow(name: string): string {
+  return isBelow(name) ? name.slice(0, -EVERYTHING.length) : name;
+}
+
 /** Lists the directories above a path, the nearest first. */
 export function ancestors(path: string): string[] {
   const found: string[] = [];
@@ -79,7 +84,7 @@ export function modeAt({ mode, paths }: Wanted, name: string): Mode {
 
 /** The path for which a request takes a name; undefined for an ordinary lock. */
 export function pathAt({ paths }: Pick<Acquire, "paths">, name: string): string | undefined {
-  const directory = isBelow(name) ? name.slice(0, -EVERYTHING.length) : name;
+  const directory = withoutBelow(name);
   return paths?.find((path) => path === directory) ?? paths?.find((path) => isAtOrAbove(directory, path));
 }
 

@@ -40,7 +40,7 @@ import { Deadlines, type Task, type Timers } from "../base/deadlines.ts";
 import type { LogFields } from "../base/log.ts";
 import { Shares } from "../base/shares.ts";
 import { type Granted, OWN_REQUEST } from "../lock/commands.ts";
-import { isBelow } from "../lock/paths.ts";
+import { isBelow, withoutBelow } from "../lock/paths.ts";
 import type { ContinuedRequest } from "../lock/request.ts";
 import {
   type Acquire,
@@ -791,7 +791,10 @@ function redactExplained(
     ...(outsideHolder && isShown(outsideHolder) ? { outsideHolder } : {}),
     held: state.held.filter(isShown),
     waiting: state.waiting.filter(isShown),
-  }));
+  })).filter(({ name, held, waiting, outsideHolder }) => {
+    // The name for all below a path would tell the path.
+    return held.length + waiting.length > 0 || outsideHolder || mayRead(withoutBelow(name));
+  });
   const keyOf = ({ session, request }: PartyRef) => `${session} ${request}`;
   const shown = new Set(names.flatMap(({ held, waiting }) => [...held, ...waiting].map(keyOf)));
   const refer = <P extends ExplainedHolder>(party: P): P =>

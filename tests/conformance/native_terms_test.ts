@@ -193,6 +193,9 @@ onBothStores("[P-40] no crowd in NL hides a holder", async (one, other) => {
   const { token } = await other.ask({ id: 2, op: "acquire", name: "a" });
   const { held } = await whoOnce(other, "a", ({ heldCount }) => heldCount === ids.length + 1);
   deepEqual([held.length, held.at(-1).mode, held.at(-1).token], [WHO_PARTIES_MAX, "EX", token]);
+  for (const asked of [{ id: 3, op: "list" }, { id: 4, op: "explain", name: "a" }]) {
+    equal((await other.ask(asked)).names[0].held.at(-1).token, token, asked.op);
+  }
 });
 
 Deno.test("[P-100] a session that ends with a kept lock leaves only that in etcd, in few transactions", async () => {
@@ -223,6 +226,7 @@ rule("[P-104] a slot has its number and token, and others see who has which", as
   const { names } = await one.ask({ id: 4, op: "list" });
   deepEqual(names.map(({ name }: { name: string }) => name), ["api"]);
   equal((await one.ask({ id: 5, op: "convert", lock: 2, mode: "PR" })).error.code, "BAD_REQUEST");
+  equal((await one.ask({ id: 5, op: "set", lock: 2, value: "x" })).error.code, "BAD_REQUEST");
   const { token } = both.all[1];
   const { broken } = await one.ask({ id: 6, op: "break", name: "api", token, reason: "test" });
   deepEqual(broken.map(({ slot }: { slot: number }) => slot), [2]);

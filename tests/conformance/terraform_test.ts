@@ -171,6 +171,10 @@ Deno.test("[H-53] [H-54] the password is the access key, and a lock of others wa
   equal((await peer.ask("LOCK /terraform/prod", { body: APPLY })).status, 401);
   equal(await ask("eve", "LOCK /terraform/prod", APPLY), 401);
   equal(await ask("ops", "LOCK /terraform/prod", APPLY), 403);
+  // That its own lock has ended is told without the right to read.
+  for (const [method, status] of [["LOCK", 200], ["UNLOCK", 200], ["UNLOCK", 404]] as const) {
+    equal(await ask("tim", `${method} /terraform/test`, APPLY), status);
+  }
   equal(await ask("ana", "LOCK /terraform/prod", APPLY), 200);
   deepEqual((await answerTo("tim", "LOCK /terraform/prod", OTHER)).body, { ID: "unknown" });
   // Neither its ID nor an empty body opens the lock of another subject.

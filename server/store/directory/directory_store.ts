@@ -21,11 +21,11 @@ import {
   distinct,
   explain,
   type LockTableLimits,
+  nameState,
   partyOf,
   pathHolders,
   termsOf,
   wallTime,
-  whoState,
 } from "../../lock/answers.ts";
 import type { EffectSink, LockCommand, Renew, SessionId, SessionTerms } from "../../lock/commands.ts";
 import { TRY_ADMISSION_MS } from "../../lock/claims.ts";
@@ -459,7 +459,7 @@ export class DirectoryStore extends LockTable implements Store {
   who(session: SessionId, request: number, name: string, now: number): void {
     const meetings = meetingPoints(name);
     const answer = this.#inTurn<Outsiders>(session, (outsideOf) => {
-      const state = whoState(this.resources, name, this.#epochMs);
+      const state = nameState(this.resources, name, WHO_PARTIES_MAX, this.#epochMs);
       const [own, atMeetings] = [outsideOf(name), meetings.map(outsideOf)];
       const fault = state.heldCount === 0 ? whyUnknown([own, ...atMeetings]) : undefined;
       if (fault) return this.#emit({ type: "refused", session, request, ...fault });

@@ -39,6 +39,7 @@ import {
   locksToYield,
   type LockTableLimits,
   MANY_HOLDERS,
+  nameState,
   partyOf,
   pathHolders,
   refuseConversion,
@@ -47,7 +48,6 @@ import {
   refuseValue,
   renewed,
   UntoldHolders,
-  whoState,
 } from "../../lock/answers.ts";
 import {
   type Acquire,
@@ -1774,7 +1774,7 @@ export class EtcdStore implements Store {
 
   who(session: SessionId, request: number, name: string): void {
     this.#read({ session, request }, `look at ${name}`, () => {
-      const state = whoState(this.#mirror.resources, name, this.#epochMs);
+      const state = nameState(this.#mirror.resources, name, WHO_PARTIES_MAX, this.#epochMs);
       const about = { most: WHO_PARTIES_MAX, epochMs: this.#epochMs };
       const paths = pathHolders(this.#mirror.resources, name, about);
       const described = { type: "described", session, request, state, outside: null } as const;

@@ -462,7 +462,8 @@ Deno.test("[P-40] nameState shows a request that is being admitted as a waiter, 
   deepEqual([held, waiting].map((list) => list.map((party) => party.request)), [[1], [2, 3]]);
   deepEqual([heldCount, waitingCount], [1, 2]);
   bench.admitted(bench.claims.pending[0] as never, "yes");
-  deepEqual(nameState(bench.table.resources, "x", 1, 0).held.map((party) => party.request), [1]);
+  // The one with the greatest token is never left out.
+  deepEqual(nameState(bench.table.resources, "x", 1, 0).held.map((party) => party.request), [2]);
   deepEqual(nameState(bench.table.resources, "x", 1, 0).heldCount, 2);
 });
 

@@ -154,6 +154,20 @@ Deno.test("[P-82] explain does not tell who holds a path that may not be read", 
   equal(JSON.stringify(ear.effects).includes(`"${holder.id}"`), false);
 });
 
+Deno.test("[P-82] explain does not tell a path that may not be read by the name for all below it", () => {
+  using bench = new SessionBench();
+  const [holder, waiter, ear] = [bench.open(new Ear()), bench.open(new Ear()), new Ear()];
+  holder.do({ id: 1, op: "acquire", names: ["secret"], mode: "EX", tree: true });
+  waiter.do({ id: 1, op: "acquire", names: ["a"], mode: "EX" });
+  waiter.do({ id: 2, op: "acquire", names: ["secret"], mode: "EX", tree: true });
+  bench.open(ear, 0, new PartialAccess("eve", "read:*", "!read:secret")).do({
+    id: 1,
+    op: "explain",
+    name: "a",
+  });
+  deepEqual(last(ear, "explained").names.map(({ name }) => name), ["a"]);
+});
+
 Deno.test("[P-82] explain does not tell who holds another name of a waiter that may not be read", () => {
   using bench = new SessionBench();
   const [holder, waiter, ear] = [bench.open(new Ear()), bench.open(new Ear()), new Ear()];
