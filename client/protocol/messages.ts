@@ -207,7 +207,7 @@ export interface PartyRef {
 /** One lock name with its holders and waiters, in the order of their arrival. */
 export interface NameState {
   readonly name: string;
-  /** The first holders: at most {@link WHO_PARTIES_MAX} in a who, {@link LIST_PARTIES_MAX} in a list. */
+  /** Holders ([P-40]): at most {@link WHO_PARTIES_MAX} in a who, {@link LIST_PARTIES_MAX} in a list. */
   readonly held: readonly Party[];
   /** The first waiters, with the same limits. */
   readonly waiting: readonly Party[];

@@ -359,11 +359,13 @@ export function nameState(all: Resources, name: string, most: number, epochMs: n
  * from the holders whether the name is free, and who has it.
  */
 function shownHolders(found: readonly Resource[], most: number): Place[] {
-  const shown: Place[] = [];
+  const shown = heldPlaces(found).take(most).toArray();
   let newest: Place | undefined;
-  for (const place of heldPlaces(found)) {
-    if (shown.length < most) shown.push(place);
-    if (place.mode !== "NL" && place.token > (newest?.token ?? 0)) newest = place;
+  // No generator: a name may have 100,000 holders.
+  for (const { held } of found) {
+    for (const place of held) {
+      if (place.token > (newest?.token ?? 0) && place.mode !== "NL" && isHolder(place)) newest = place;
+    }
   }
   return newest && !shown.includes(newest) ? shown.with(-1, newest) : shown;
 }
@@ -690,18 +692,22 @@ export function explain(name: string, options: ExplanationOptions): ExplainedNam
   // The loop includes names that are added during it.
   for (const each of names) {
     const found = resourcesOf(resources, each);
-    const state = explainHolders(found, nameState(resources, each, EXPLAIN_PARTIES_MAX, epochMs));
+    const holders = shownHolders(found, EXPLAIN_PARTIES_MAX);
+    const state = explainHolders(found, holders, nameState(resources, each, EXPLAIN_PARTIES_MAX, epochMs));
     const { mode, holder } = outside(each);
     explained.push({ ...state, outside: mode, ...(holder ? { outsideHolder: holder } : {}) });
     parties += state.held.length + state.waiting.length;
     if (explained.length === namesMax || parties >= LIST_PAGE_PARTIES_MAX) break;
-    for (const next of namesBehind(found, followed)) names.add(next);
+    for (const next of namesBehind(found, holders, followed)) names.add(next);
   }
   return explained;
 }
 
-function explainHolders(found: readonly Resource[], state: NameState): Omit<ExplainedName, "outside"> {
-  const holders = shownHolders(found, EXPLAIN_PARTIES_MAX);
+function explainHolders(
+  found: readonly Resource[],
+  holders: readonly Place[],
+  state: NameState,
+): Omit<ExplainedName, "outside"> {
   const waiters = first(undecided(found));
   const blockers = (waiter: Place) => {
     return waiter.request.wanted.slots || isFreeHere(waiter)
@@ -728,8 +734,12 @@ function isFreeHere(waiter: Place): boolean {
 /** The places that `nameState` counts. */
 function* heldPlaces(found: readonly Resource[]): Generator<Place> {
   for (const { held } of found) {
-    for (const place of held) if (!place.orphan && place.request.state !== "admitting") yield place;
+    for (const place of held) if (isHolder(place)) yield place;
   }
+}
+
+function isHolder({ orphan, request }: Place): boolean {
+  return !orphan && request.state !== "admitting";
 }
 
 function first(places: Iterable<Place>): Place[] {
@@ -752,10 +762,14 @@ function refs(places: Iterable<Place>): PartyRef[] {
  * name none, by the same session without one. Also those of waiters that nobody blocks at this one.
  * `followed` has the owners and sessions whose waits are known already: each may have thousands.
  */
-function* namesBehind(found: readonly Resource[], followed: Set<SessionLocks | string>): Generator<string> {
+function* namesBehind(
+  found: readonly Resource[],
+  holders: readonly Place[],
+  followed: Set<SessionLocks | string>,
+): Generator<string> {
   for (const waiter of first(undecided(found))) if (isFreeHere(waiter)) yield* namesOf(waiter.request);
   const sessions: SessionLocks[] = [];
-  for (const { request } of shownHolders(found, EXPLAIN_PARTIES_MAX)) {
+  for (const { request } of holders) {
     if (request.isKept) continue;
     const { session, owner } = request;
     const actor = owner === undefined ? session : `${session.id} ${owner}`;

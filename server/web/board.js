@@ -2,7 +2,7 @@
  * The names that the page knows, with their holders and waiters: loaded from lists, and updated by events.
  * {@link findBlockers} finds out who blocks whom. Pure.
  *
- * Lists have only the first four of each, with their total number. So an entry may be *short*: then some
+ * Lists have only four of each, with their total number. So an entry may be *short*: then some
  * events cannot be applied to it, and the name is added to those that must be requested again ({@link
  * Board.takeDoubtful}).
  *

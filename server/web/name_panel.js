@@ -145,7 +145,7 @@ export class NamePanel {
         ),
       );
     }
-    const whichHeld = heldCount > held.length ? `Held: the first ${held.length} of ${heldCount}` : "Held";
+    const whichHeld = heldCount > held.length ? `Held: ${held.length} shown of ${heldCount}` : "Held";
     return [
       element("h3", {}, slots === undefined ? whichHeld : `Held: ${heldCount} of ${slots} slots`),
       ...holders,

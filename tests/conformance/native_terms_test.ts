@@ -212,6 +212,20 @@ Deno.test("[P-100] a session that ends with a kept lock leaves only that in etcd
   ok(sent < 10, `${sent} transactions`);
 });
 
+for (const fate of ["full", "fills"] as const) {
+  Deno.test(`[P-100] a session without a grace ends with a kept lock although etcd has no room (${fate})`, async () => {
+    const etcd = new FakeEtcd();
+    await using daemon = await startOnEtcd({ etcd });
+    await using peer = await connectRaw(daemon, "tcp");
+    await peer.ask({ id: 2, op: "acquire", name: "kept", atLeast: 600_000 });
+    const keys = etcd.keys();
+    await peer.ask({ id: 3, op: "acquire", name: "a" });
+    etcd.fate = () => fate;
+    ok((await peer.ask({ id: 4, op: "bye" })).ok);
+    deepEqual(etcd.keys(), keys);
+  });
+}
+
 rule("[P-104] a slot has its number and token, and others see who has which", async ({ connect }) => {
   const [one, other] = [await connect(), await connect()];
   const first = await one.ask({ id: 2, op: "acquire", name: "api", slots: 3 });

@@ -565,6 +565,8 @@ export class EtcdSessions {
         if (outcome.succeeded) return undefined;
       } catch (error) {
         if (!(error instanceof EtcdFault)) throw error;
+        // Without a secret the mark only tells watchers why its locks end: they must not wait for room.
+        if (error.reason === "no-space" && session.terms.digest === undefined) return undefined;
         await this.#work.rest(attempt);
       }
     }
