@@ -126,12 +126,14 @@ export class Requester {
    *   for 2 s.
    */
   async acquire(names: string | readonly string[], options: AcquireOptions = {}): Promise<Lock> {
+    // A copy: the lock reads them at its grant, and the caller may change its own meanwhile.
+    options = { ...checkedOptions(options) };
     // All others are for the server, which refuses those that it does not know.
-    const { wait, signal, onYield, onExpiring, renew: _renews, ...asked } = checkedOptions(options);
+    const { wait, signal, onYield, onExpiring, renew: _renews, ...asked } = options;
     checkCallbacks({ onYield, onExpiring }, arguments[2]);
     const fields = {
       ...asked,
-      ...(typeof names === "string" ? { name: names } : { names }),
+      ...(typeof names === "string" ? { name: names } : { names: Array.isArray(names) ? [...names] : names }),
       reason: asked.reason ?? this.#defaults.reason,
       labels: asked.labels ?? this.#defaults.labels,
       owner: asked.owner ?? this.#defaults.owner,

@@ -905,6 +905,9 @@ export function checkedOptions<T>(options: T, known?: readonly (keyof T & string
   }
   const unknown = known && Object.keys(options!).find((name) => !known.includes(name as never));
   if (unknown) throw new TypeError(`Cannot take the option ${unknown}: want one of ${known.join(", ")}`);
+  // They would take the place of those of the request.
+  const own = ["id", "op"].find((name) => name in (options as object));
+  if (own) throw new TypeError(`Cannot take the option ${own}: there is no such option`);
   return options;
 }
 

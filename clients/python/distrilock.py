@@ -150,7 +150,8 @@ def _fields(**options: Any) -> Message:
         first, *others = option.split("_")
         if first == "on" and option not in _CALLBACKS:
             raise TypeError(f"Cannot use {option}: want one of {', '.join(_CALLBACKS)}")
-        if option in ("id", "op"):  # The server refuses other unknown ones.
+        # The server refuses other unknown ones. It would take `maxHold`, in milliseconds.
+        if option in ("id", "op") or not option.islower():
             raise TypeError(f"Cannot use {option}: there is no such option")
         if value is not None and first == "on" and (not callable(value) or _is_lazy(value)):
             raise TypeError(f"Cannot use {option}={value!r}: want a plain function, for a thread to call")

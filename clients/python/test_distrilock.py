@@ -734,7 +734,7 @@ class ClientTest(unittest.TestCase):
             for odd in (asyncio.sleep, threading.Event()):
                 with self.assertRaisesRegex(TypeError, f"Cannot use {callback}=.*: want a plain function"):
                     self.client.acquire("a", **{callback: odd})  # type: ignore[arg-type]
-        for option in ("id", "op"):
+        for option in ("id", "op", "maxHold"):
             with self.assertRaisesRegex(TypeError, f"Cannot use {option}: there is no such option"):
                 self.client.acquire("a", **{option: 1})  # type: ignore[arg-type]
         self.assertRaisesRegex(TypeError, "wants every", self.client.once, "a", print, every=None)

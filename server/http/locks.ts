@@ -463,7 +463,7 @@ export class HttpLocks {
     locks?.delete(id);
     if (locks?.size !== 0) return;
     this.#locks.delete(session.id);
-    queueMicrotask(() => session.end());
+    queueMicrotask(() => entry.isForRepetition && !wasGranted ? session.endAfterReleases() : session.end());
   }
 }
 
@@ -671,6 +671,15 @@ export class HttpSession implements SessionListener {
     this.#parts.turn(() => session.end());
     if (this.#asked.size === 0) return;
     this.#refuseAll(lockEnded());
+  }
+
+  /** Ends the session when the store has released a lock for work that was not due: that is not lost. */
+  endAfterReleases(): void {
+    const { sessions, turn } = this.#parts;
+    turn(() => sessions.kept.letGo(sessions.clock.now()));
+    const released = this.#session?.lastAnswers();
+    if (released) void released.then(() => this.end());
+    else this.end();
   }
 
   hear(effect: Effect | WatchEffect): void {

@@ -377,25 +377,27 @@ function* undecided([first, ...others]: readonly Resource[]): Generator<Place> {
 }
 
 /**
- * Lists who holds a path above a name, or below it: each once, at most `most`. `epochMs` is the wall clock at
- * monotonic zero, in milliseconds since 1970.
+ * Lists who holds a path above a name, or below it: each once, those in NL last, at most `most`. `epochMs` is
+ * the wall clock at monotonic zero, in milliseconds since 1970.
  */
 export function pathHolders(
   resources: ReadonlyMap<string, Resource>,
   name: string,
   { most, epochMs }: { readonly most: number; readonly epochMs: number },
 ): Party[] {
-  const found: Party[] = [];
+  const [found, inNl]: [Place[], Place[]] = [[], []];
+  const parties = () => [...found, ...inNl].slice(0, most).map((place) => partyOf(place, epochMs));
   const seen = new Set<LockRequest>();
   for (const meeting of meetingPoints(name)) {
     for (const { request, orphan } of resources.get(meeting)?.held ?? []) {
       if (request.state !== "held" || orphan || seen.has(request)) continue;
       seen.add(request);
       const place = request.places.find(({ resource }) => isRelated(resource.name, name));
-      if (place && found.push(partyOf(place, epochMs)) === most) return found;
+      if (place?.mode === "NL") inNl.push(place);
+      else if (place && found.push(place) === most) return parties();
     }
   }
-  return found;
+  return parties();
 }
 
 /** Leaves out what is there already: a lock of several names may be met at each of them. */

@@ -536,7 +536,10 @@ export class KeptLocks {
     const kept = this.#bySession.get(session)?.get(lock);
     if (!kept) return;
     this.#due.remove(kept);
-    this.#forget(kept);
+    if (!this.#ended.has(session)) return this.#forget(kept);
+    // Its session may have to end, but the store must not be called back now.
+    kept.dueMs = 0;
+    this.#due.add(kept);
   }
 
   /**

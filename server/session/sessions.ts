@@ -356,7 +356,7 @@ export class Sessions {
     this.observer?.told(effect, this.#commandMs ?? this.clock.now());
     if (effect.type === "broken") this.audit("lock.broken", breakRecord(effect));
     // A session that ended before a late effect needs no answer.
-    if (!session) return;
+    if (!session) return effect.type === "lost" ? this.kept.lost(effect.session, effect.lock) : undefined;
     this.watches.tellAll(session.id);
     if ("request" in effect) {
       if (effect.request === OWN_REQUEST) return;

@@ -6,6 +6,7 @@ import { startOnEtcd } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 import { FakeEtcd } from "../support/fake_etcd.ts";
 import { connectRaw, type RawMessage, type RawPeer } from "../support/raw_peer.ts";
+import { RestPeer } from "../support/rest_peer.ts";
 import { rule } from "../support/stage.ts";
 
 rule("[P-100] a name stays taken, and others see until when", async ({ connect }) => {
@@ -225,6 +226,31 @@ for (const fate of ["full", "fills"] as const) {
     deepEqual(etcd.keys(), keys);
   });
 }
+
+Deno.test("[P-55] [P-101] work over HTTP that is not due is no lost lock of a cluster", async () => {
+  await using daemon = await startOnEtcd({});
+  await using peer = await connectRaw(daemon, "tcp");
+  const job = { name: "a", every: 600_000 };
+  await peer.ask({ id: 2, op: "acquire", ...job });
+  await peer.ask({ id: 3, op: "set", lock: 2, done: true });
+  await peer.ask({ id: 4, op: "release", lock: 2 });
+  await whoOnce(peer, "a", ({ heldCount }) => heldCount === 0);
+  await peer.ask({ id: 5, op: "watch", prefix: "a" });
+  equal(
+    (await new RestPeer(daemon).ask("POST /v1/locks", { body: { ...job, wait: 60_000 } })).body.code,
+    "DONE",
+  );
+  deepEqual([(await peer.hear()).event, (await peer.hear()).event], ["granted", "released"]);
+});
+
+onBothStores("[P-103] no crowd in NL hides the holder of a path", async (one, other) => {
+  const ids = Array.from({ length: WHO_PARTIES_MAX }, (_, index) => index + 2);
+  await Promise.all(ids.map((id) => one.ask({ id, op: "acquire", name: `a/${id}`, mode: "NL", tree: true })));
+  await other.ask({ id: 2, op: "acquire", name: "a/z", tree: true });
+  await whoOnce(other, "a/z", ({ heldCount }) => heldCount === 1);
+  const { paths } = await other.ask({ id: 3, op: "who", name: "a" });
+  deepEqual([paths.length, paths[0].path], [WHO_PARTIES_MAX, "a/z"]);
+});
 
 rule("[P-104] a slot has its number and token, and others see who has which", async ({ connect }) => {
   const [one, other] = [await connect(), await connect()];

@@ -70,6 +70,9 @@ Deno.test("Client asks for nothing with options that it would ignore, as other l
   ) await allRefuse([...withAny(odd), ...withFew(odd)], message);
   await allRefuse(withFew({ timeout: 200 } as never), /the option timeout: want one of/);
   await allRefuse(withAny({ every: "1h", onExpiring: "log" } as never), /Cannot call onExpiring/);
+  for (const name of ["id", "op"]) {
+    await allRefuse(withAny({ every: "1h", [name]: 7 } as never), /no such option/);
+  }
   const withBody = [client.acquire, client.tryAcquire].map((call) =>
     Reflect.apply(call, client, ["a", {}, () => {}])
   );
@@ -84,6 +87,15 @@ Deno.test("Client asks for nothing with options that it would ignore, as other l
     server.grant(request, 1);
     await next;
   }
+});
+
+Deno.test("Client counts with the options that it has sent, also when the caller changes them later", async () => {
+  const { client, server } = await openClient();
+  const options = { ttl: 1_000 };
+  const acquiring = client.acquire("a", options);
+  options.ttl = 60_000;
+  server.grant(server.take("acquire"));
+  ok((await acquiring).remaining() <= 1_000);
 });
 
 Deno.test("Client refuses a generator as a body, which would run after the release, and marks nothing done", async () => {

@@ -762,6 +762,20 @@ Deno.test("[P-25] [P-100] an acquire that is sent again is the same grant, thoug
   deepEqual(ear.effects.at(-1), ear.effects[0]);
 });
 
+Deno.test("[P-100] [I-19] a kept lock that is broken after the end of its session counts no more", () => {
+  using bench = new SessionBench({ detachedSessionsMax: 1 });
+  const [ear, other] = [new Ear(), new Ear()];
+  const [session, next] = [bench.open(ear), bench.open(other)];
+  acquire(session, 1, { atLeast: LEAST_MS });
+  const [grant] = ear.effects;
+  ok(grant?.type === "granted");
+  session.end();
+  next.do({ id: 1, op: "break", name: "x", token: grant.fenced[0].token, reason: "now" });
+  bench.pass(0);
+  acquire(next, 2, { atLeast: LEAST_MS });
+  equal(last(other), "granted");
+});
+
 Deno.test("[P-90] [P-100] locks that were granted before any was kept take no room from other clients", () => {
   using bench = new SessionBench({ detachedSessionsMax: 10 });
   const [ear, other] = [new Ear(), new Ear()];
