@@ -1,8 +1,8 @@
 // What may be agreed of a lock beside its mode: a least hold, and work that is due once per period. Over both
-// transports, against a real daemon.
+// transports, or on both stores, against a real daemon.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { WHO_PARTIES_MAX } from "../../client/protocol/limits.ts";
-import { startOnEtcd } from "../support/daemon.ts";
+import { startDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 import { FakeEtcd } from "../support/fake_etcd.ts";
 import { connectRaw, type RawMessage, type RawPeer } from "../support/raw_peer.ts";
@@ -23,7 +23,13 @@ rule("[P-100] a name stays taken, and others see until when", async ({ connect }
 
 /** Plays with two peers of a daemon on a directory, and with one at each of two daemons of a cluster. */
 function onBothStores(title: string, play: (one: RawPeer, other: RawPeer) => Promise<void>): void {
-  rule(title, async ({ connect }) => await play(await connect(), await connect()));
+  Deno.test(`${title} (a directory)`, async () => {
+    using directory = temporaryDirectory();
+    await using daemon = await startDaemon(directory.path);
+    await using one = await connectRaw(daemon, "tcp");
+    await using other = await connectRaw(daemon, "tcp");
+    await play(one, other);
+  });
   Deno.test(`${title} (two daemons of a cluster)`, async () => {
     const etcd = new FakeEtcd();
     await using first = await startOnEtcd({ etcd });
