@@ -580,7 +580,8 @@ export class Client extends Requester implements AsyncDisposable {
    * for await (const found of client.leader("scheduler")) console.log(found?.value ?? "nobody leads");
    * ```
    *
-   * @throws {LockError} `BAD_REQUEST` for an invalid name, `DENIED` without the right to read it.
+   * @throws {LockError} `BAD_REQUEST` for an invalid name, `DENIED` without the right to read it, `LIMIT`
+   *   with too many watches: each stream is one, and a session has 16 by default.
    * @throws {ConnectionError} when the client was closed.
    */
   leader(name: string, options: WatchOptions = {}): AsyncGenerator<Leader | null, void, undefined> {
@@ -589,7 +590,8 @@ export class Client extends Requester implements AsyncDisposable {
 
   /**
    * Releases all locks of the client, with one request for each session that has some. Waiting requests keep
-   * waiting; one that is granted at this moment does so at the end of the queue.
+   * waiting; one that is granted at this moment does so at the end of the queue. A term of {@link lead} ends.
+   * The body of a `request` is not told, as after its own `release`: its `lock.held` is false.
    *
    * @returns the number of released locks; a lock on several names counts once.
    */

@@ -22,7 +22,7 @@ import { IDLE_CLOCK, RUNTIME_CLOCK } from "./clock.ts";
 import { isSettledFirst } from "./connection.ts";
 import { ConnectionError, LockError } from "./errors.ts";
 import { backoffMs, pause } from "./failover.ts";
-import { type AcquireOptions, ANSWER_MS, type Lock } from "./lock.ts";
+import { type AcquireOptions, ANSWER_MS, type Lock, ON_RELEASE } from "./lock.ts";
 import type { ErrorCode } from "./protocol/codes.ts";
 import type { ClientProfile, EventName, NameReport } from "./protocol/messages.ts";
 import type { WatchOptions } from "./watch.ts";
@@ -53,7 +53,7 @@ export const LEAD_OPTIONS = [
 
 /** The time for which a candidate leads. */
 export interface Term {
-  /** Aborts when leadership is lost, as `lock.signal` does, and when the campaign has to end. */
+  /** Aborts when the lock is lost, as `lock.signal` does, or released; and when the campaign has to end. */
   readonly signal: AbortSignal;
   /**
    * The fencing token: greater than that of every earlier leader. What the leader writes to should check it.
@@ -143,14 +143,21 @@ async function runTerm(lock: Lock, ending: AbortSignal, body: TermBody): Promise
     if (source.aborted) end();
     return onAbort(source, end);
   });
+  ON_RELEASE.set(lock, () => {
+    controller.abort(
+      new LockError({ code: "NOT_HELD", message: `Cannot lead ${lock.name}: it was released` }),
+    );
+  });
   // A lock that expired by the clock aborts its signal when it is asked, and this one with it.
   checkWhenRead(signal, () => void lock.held);
   try {
     if (!signal.aborted) await body({ signal, token: lock.token, lock });
   } catch (error) {
-    // After the end of a term, an error is how its work stopped.
-    if (!signal.aborted) throw error;
+    // After the end of a term, an error is how its work stopped. But a body may fail after its own release.
+    const isAbort = signal.aborted && (error === signal.reason || Object(error).name === "AbortError");
+    if (!isAbort && !lock.signal.aborted && !ending.aborted) throw error;
   } finally {
+    ON_RELEASE.delete(lock);
     for (const each of unlisten) each();
     const released = lock[Symbol.asyncDispose]();
     // After an abort, a server that is away is told when it is back.

@@ -255,6 +255,9 @@ export interface Lock extends AsyncDisposable {
   [Symbol.asyncDispose](): Promise<void>;
 }
 
+/** What to call when a lock is released: its signal tells only of a loss. */
+export const ON_RELEASE: WeakMap<Lock, () => void> = new WeakMap();
+
 /** What locks need of their session. */
 export interface LockSession {
   readonly hello: Pick<HelloAnswer, "session">;
@@ -554,6 +557,7 @@ class SessionLock implements Lock {
     }).then(() => this.signal.throwIfAborted());
     // A caller that does not await the release ignores its error.
     this.#released.catch(() => {});
+    ON_RELEASE.get(this)?.();
   }
 
   /** Records that a cancel released the lock. */

@@ -298,7 +298,12 @@ class Client:
         return self.ask("who", name=name)
 
     def ask(self, op: str, **fields: Any) -> Message:
-        """Sends any request of the protocol: `client.ask("break", name="a", token=7, reason="is gone")`."""
+        """
+        Sends a request of the protocol: `client.ask("break", name="a", token=7, reason="is gone")`. Raises
+        ValueError for one that changes the client's locks: they would not know of it.
+        """
+        if op in ("releaseAll", "release", "cancel", "convert", "renew"):
+            raise ValueError(f"Cannot ask for {op}: use the methods of a lock, or close()")
         # A daemon that drains gives no new session, but answers one that has locks.
         holding = next((one for one in list(self._sessions) if one.end is None and one._locks), None)
         session = holding if holding is not None and self._current() is None else self._session()

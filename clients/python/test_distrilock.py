@@ -737,6 +737,8 @@ class ClientTest(unittest.TestCase):
         for option in ("id", "op", "maxHold"):
             with self.assertRaisesRegex(TypeError, f"Cannot use {option}: there is no such option"):
                 self.client.acquire("a", **{option: 1})  # type: ignore[arg-type]
+        for op in ("releaseAll", "release", "cancel", "convert", "renew"):
+            self.assertRaisesRegex(ValueError, f"Cannot ask for {op}: ", self.client.ask, op)
         self.assertRaisesRegex(TypeError, "wants every", self.client.once, "a", print, every=None)
         block = self.client.lock("a")
         with block:

@@ -111,6 +111,21 @@ Deno.test("lead and leader go on at another daemon when theirs dies", async () =
   await within("the end", Promise.all([campaign, end]));
 });
 
+Deno.test("a term ends when its lock is released, also with all others, and the candidate leads again", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path);
+  await using client = await connect(daemon.url);
+  let terms = 0;
+  const campaign = client.lead("scheduler", async ({ signal, lock }) => {
+    await (++terms === 1 ? client.releaseAll() : lock.release());
+    equal(signal.reason?.code, "NOT_HELD");
+    if (terms === 1) signal.throwIfAborted();
+    throw new Error("a fault of the body");
+  });
+  await rejects(campaign, { message: "a fault of the body" });
+  equal(terms, 2);
+});
+
 Deno.test("leader tells a term once, also when the server's clock is set", async () => {
   using directory = temporaryDirectory();
   let stepMs = 0;
