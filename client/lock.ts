@@ -919,7 +919,7 @@ export function checkedOptions<T>(options: T, known?: readonly (keyof T & string
 export function refusingGenerator<A, T>(body: (held: A) => T): (held: A) => T {
   return (held) => {
     const result = body(held);
-    if (!/Generator]$/.test(Object.prototype.toString.call(result))) return result;
+    if (!/ (Async)?Generator]$/.test(Object.prototype.toString.call(result))) return result;
     throw new TypeError("Cannot run a generator under a lock: want a function that does the work");
   };
 }

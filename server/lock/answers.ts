@@ -562,8 +562,7 @@ export function refuseConversion(
 /** Returns a refusal if the holder of a lock in `mode` may not set a value. */
 export function refuseValue(held: Several, mode: Mode): Fault | undefined {
   const subject = `Cannot set the value of ${nameOf(held)}`;
-  if (held.wanted.slots !== undefined) return { code: "BAD_REQUEST", message: `${subject}: it has slots` };
-  if (held.places.length > 1) {
+  if (held.places.length > 1 || held.wanted.slots !== undefined) {
     return { code: "BAD_REQUEST", message: `${subject}: ${whatHasSeveral(held)}` };
   }
   if (mode === "PW" || mode === "EX") return undefined;
