@@ -100,7 +100,9 @@ export async function lead(words: Words): Promise<number> {
         exitCode = code ?? EXIT_CODES.unreachable;
         if (code === undefined || signals.haveEnded(code) || NOT_RUN.has(code)) return ending.abort();
         if (lock.signal.aborted) return;
-        tell(`the command ended with ${code}: it starts again when this host leads again`);
+        // That code is ours when the command was ended ahead of a loss.
+        const how = code === EXIT_CODES.lost ? "has ended" : `ended with ${code}`;
+        tell(`the command ${how}: it starts again when this host leads again`);
       }).finally(() => clearTimeout(patience));
     });
     signals.waiting.throwIfAborted();

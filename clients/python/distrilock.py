@@ -1233,9 +1233,13 @@ class _Session:
                 self._sleep(min(self.due, until) - _now(), connection, selectors.EVENT_READ)
                 self._look_at_clocks()
         line, _, self._input = data.partition(b"\n")
-        answer = json.loads(line)
-        if not answer["ok"]:
-            raise _error(answer["error"])
+        try:
+            answer = json.loads(line)
+            refusal = None if answer["ok"] else _error(answer["error"])
+        except (ValueError, KeyError, TypeError):
+            raise ValueError("the server does not speak this protocol") from None
+        if refusal:
+            raise refusal
         # Another server may reach the store [P-106]. In the second round any is taken.
         needs_store = not self.hello and len(self._client._servers) > 1 and attempt.address not in self.failures
         if needs_store and answer.get("storeAway"):

@@ -112,6 +112,28 @@ class ClientTest(unittest.TestCase):
         self.assertRaises(distrilock.LockLost, lock.check)
         self.assertTrue(is_free(self.other, "a"))
 
+    def test_server_of_another_protocol_is_called_so(self) -> None:
+        def answer(server: socket.socket, line: bytes) -> None:
+            with contextlib.suppress(OSError):
+                while True:
+                    with server.accept()[0] as connection:
+                        connection.recv(65_536)
+                        connection.sendall(line)
+
+        for line in (b"HTTP/1.1 400 Bad Request\r\n", b"7\n", b"{}\n"):
+            with self.subTest(line), socket.create_server(("127.0.0.1", 0)) as server:
+                threading.Thread(target=answer, args=(server, line), daemon=True).start()
+                with self.assertRaisesRegex(distrilock.ServerGone, "does not speak this protocol"):
+                    distrilock.connect(f"distrilock://127.0.0.1:{server.getsockname()[1]}", connect_timeout=1)
+                server.shutdown(socket.SHUT_RDWR)
+
+    def test_callback_that_returns_its_work_undone_is_reported(self) -> None:
+        errors: queue.Queue[Any] = queue.Queue()
+        with mock.patch("threading.excepthook", errors.put):
+            with self.client.acquire("a", on_yield=lambda _: asyncio.sleep(0)):
+                self.assertRaises(distrilock.LockTimeout, self.other.acquire, "a", wait=0.1)
+                self.assertRegex(str(errors.get(timeout=PATIENCE).exc_value), "^on_yield.. wants a function")
+
     def test_work_that_would_begin_after_the_release_is_refused(self) -> None:
         async def later(_: object = None) -> None: ...
 

@@ -91,9 +91,12 @@ function faultOf({ VersionMajor, VersionMinor, Command, LockName }: LegacyReques
   return undefined;
 }
 
-/** Returns 0 for a missing or invalid number, as the language of the original does for a missing one. */
+/**
+ * Returns 0 for a missing or invalid number, as the language of the original does for a missing one. One that
+ * is too large becomes the largest that can be repeated in the answer.
+ */
 function numberOr0(value: unknown): number {
-  return Number.isSafeInteger(value) ? value as number : 0;
+  return Number.isInteger(value) ? Math.min(value as number, Number.MAX_SAFE_INTEGER) : 0;
 }
 
 export interface LegacyOptions {
@@ -364,6 +367,11 @@ export class GobRequests {
   /** Why reading has stopped, or undefined. */
   fault: FrameFault | undefined;
 
+  /** Whether it has read all bytes, and they were good. */
+  get isWhole(): boolean {
+    return this.#unread.length === 0 && !this.fault;
+  }
+
   /** Takes the bytes that were read, and returns the requests that they complete, as JSON. */
   push(bytes: Uint8Array): readonly string[] {
     const requests: string[] = [];
@@ -405,7 +413,7 @@ export function readGobRequest(stream: Uint8Array): string | undefined {
   if (stream.length > MESSAGE_BYTES_MAX) return undefined;
   const requests = new GobRequests();
   const [request, another] = requests.push(stream);
-  return another === undefined && !requests.fault ? request : undefined;
+  return another === undefined && requests.isWhole ? request : undefined;
 }
 
 /** What comes before the first answer of a stream. */

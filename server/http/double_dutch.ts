@@ -76,8 +76,8 @@ async function answerText(work: () => Promise<string>): Promise<Answer> {
 
 /** Gives any error at a path of the old form the body `false`, also one that no route has seen. */
 export function errorAsFalse(path: string, answer: Answer): Answer {
-  // A program's base address may be wrong, as with a slash at its end. Below /v1 it is the name of a lock.
-  if (answer.status < 400 || !/^(?!\/v1\/).*\/(get|release)Lock(\/|$)/.test(path)) return answer;
+  // A program's base address may be wrong, as with a slash at its end. Below these two it names a lock.
+  if (answer.status < 400 || !/^(?!\/(v1|terraform)\/).*\/(get|release)Lock(\/|$)/.test(path)) return answer;
   return { ...answer, headers: { ...answer.headers, ...TEXT }, body: "false" };
 }
 

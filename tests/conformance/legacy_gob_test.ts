@@ -171,6 +171,7 @@ Deno.test("[L-14] a binary frame that has more than one request is not carried o
   const frames = {
     "several requests": bytesOf(SESSION),
     "a request and noise": Uint8Array.of(...one, 3, 0xff, 0x82, 0),
+    "a request and the start of another": Uint8Array.of(...one, 9, 0xff),
     "hundreds of definitions": Uint8Array.from([...Array(600).fill([...definition]).flat(), ...one]),
   };
   for (const [what, payload] of Object.entries(frames)) {

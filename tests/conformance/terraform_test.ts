@@ -79,6 +79,9 @@ testTerraform("[H-51] a LOCK that is taken is told the lock info of the holder",
     match(Created, /^\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z$/);
   }
   equal((await peer.ask("LOCK /terraform/test", { body: OTHER })).status, 200);
+  // Its name is a path of DoubleDutch.
+  await peer.ask("LOCK /terraform/getLock", { body: APPLY });
+  equal((await peer.ask("LOCK /terraform/getLock", { body: OTHER })).body.Who, APPLY.Who);
 });
 
 testTerraform(

@@ -264,6 +264,16 @@ Deno.test("distrilock lead starts a command again that ended, and ends with one 
   equal((await within("the end", waiting.status)).code, 143);
 });
 
+Deno.test("distrilock lead tells no exit code of its own as that of a command that it has ended", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path);
+  await using leader = startCommand(daemon.url, ["lead", "a", "--grace", "8", "--", "sh", "-c", SERVICE]);
+  await eventually("the start", () => leader.output.startsWith("start"));
+  daemon.kill("SIGKILL");
+  await eventually("the message", () => leader.errors.includes("it starts again"), 20_000);
+  match(leader.errors, /the command has ended: it starts again/);
+});
+
 Deno.test("lead ends soon after an abort while the daemon is away, which releases the lock when it is back", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);

@@ -89,6 +89,14 @@ Deno.test("Client asks for nothing with options that it would ignore, as other l
   }
 });
 
+Deno.test("Client.watch takes a controller as its options", async () => {
+  const { client } = await openClient();
+  const controller = new AbortController();
+  const next = client.watch("a", controller)[Symbol.asyncIterator]().next();
+  controller.abort();
+  equal((await next).done, true);
+});
+
 Deno.test("Client counts with the options that it has sent, also when the caller changes them later", async () => {
   const { client, server } = await openClient();
   const options = { ttl: 1_000 };
