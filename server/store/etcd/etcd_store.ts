@@ -93,7 +93,7 @@ import {
   type StoreEffect,
 } from "../store.ts";
 import { BackgroundWork, batched, CallLimiter, type CallPriority, Quota } from "./background.ts";
-import { type Entry, type EtcdCalls, EtcdFault, get, type Outcome, put, remove, unchanged } from "./calls.ts";
+import { type EtcdCalls, EtcdFault, get, type Outcome, put, remove, unchanged } from "./calls.ts";
 import {
   type BlockValue,
   grantedValue,
@@ -183,8 +183,6 @@ const LOOK_MS = 50;
 const FOLLOW_MS = 500;
 /** By how much two daemons may disagree on the end of a minimum hold, in milliseconds. */
 const HOLD_SLACK_MS = 1_000;
-/** How old news may seem before the clocks are compared again, in milliseconds; and no more often. */
-const LATE_NEWS_MS = 1_000;
 /** Number of a session's notes that are kept in any case: a break reads its note after it was written. */
 const NOTES_MIN = 10;
 /** Number of keys that one transaction deletes at most. */
@@ -271,15 +269,13 @@ export class EtcdStore implements Store {
   readonly #promotions = new Shares("promotions", PROMOTIONS_MAX);
   /** Names at which further waits could be granted after the present ones, by the account of the next. */
   readonly #crowded = new Map<string, Set<string>>();
-  /** The clocks of other hosts, by name: their values at monotonic zero here, as told at a revision. */
-  readonly #clocks = new Map<string, { readonly zeroMs: number; readonly revision: number }>();
-  /** When this daemon heard of waits and grants while it followed the cluster: they are no younger. */
+  /** The clocks of hosts, by their names, with their values at monotonic zero of this daemon. */
+  readonly #clocks = new Map<string, number>();
+  /** When this daemon heard of waits and grants as they happened: then no other clock is needed. */
   readonly #heardMs = new WeakMap<Waiter, number>();
-  /** When this daemon last asked the others for their time. */
-  #timeAskedMs = -Infinity;
 
   constructor(options: EtcdStoreOptions) {
-    const { calls, prefix, times, run, log, wake, onBroken } = options;
+    const { calls, prefix, times, host, run, log, wake, onBroken } = options;
     this.#options = options;
     this.#used = new Shares("locksMax", options.limits.locksMax ?? Infinity);
     // Answers of etcd come outside of turns.
@@ -292,6 +288,7 @@ export class EtcdStore implements Store {
     this.#breakTurns = new CallLimiter(options.nextLook, { most: Infinity, perLook: 1 });
     this.#scanQuota = new Quota(SCANNED_PER_LOOK, options.nextLook);
     this.#restoreQuota = new Quota(RESTORED_PER_LOOK, options.nextLook);
+    this.#clocks.set(host.clock, host.zeroMs);
     const work = this.#work = new BackgroundWork(times.restMs, onBroken);
     const layout = this.#layout = new Layout(prefix);
     this.#transactions = new Transactions(layout);
@@ -1508,7 +1505,7 @@ export class EtcdStore implements Store {
     const value = parseRequest(entry?.value);
     if (!entry || !value) return;
     const now = this.#now;
-    const ageMs = this.#ageMs(value, entry, known);
+    const ageMs = this.#ageMs(value, known);
     const waitMs = section === "w" ? Math.max(0, (value.waitMs ?? Infinity) - ageMs) : Infinity;
     // A renewal may have changed its time to live.
     const wanted = { ...known.wanted, ttlMs: value.ttlMs, waitMs };
@@ -1554,7 +1551,7 @@ export class EtcdStore implements Store {
     // Answered when the wait is over: no deadline is needed.
     this.#deadlines.remove(reply);
     this.#settle(session, reply);
-    const waitMs = Math.max(0, (value.waitMs ?? Infinity) - this.#ageMs(value, entry, known));
+    const waitMs = Math.max(0, (value.waitMs ?? Infinity) - this.#ageMs(value, known));
     const waitEndsMs = this.#now + waitMs;
     const states = { isWaiting: true, isLeaving: false, refusal: undefined, dueMs: Infinity, heapIndex: -1 };
     lock.conversion = { lock, request, mode, waitMs, waitEndsMs, reply, key: entry.key, ...states };
@@ -1905,7 +1902,8 @@ export class EtcdStore implements Store {
       : event.what === "waiting" || event.what === "granted"
       ? event.request
       : undefined;
-    if (begun) this.#heardOf(begun, 0);
+    if (begun && this.#follower.isFollowing) this.#heardMs.set(begun, this.#now);
+    else if (begun) this.#heardMs.delete(begun);
     switch (event.what) {
       case "waiting":
         for (const place of event.request.places) this.#tellHolders(place, place.mode);
@@ -1920,7 +1918,9 @@ export class EtcdStore implements Store {
       }
       case "aged":
         // Its holder counts from when its daemon told it of the grant; others may have heard of that sooner.
-        return this.#heardOf(event.request, event.heldMs);
+        if (this.#follower.isFollowing) this.#heardMs.set(event.request, this.#now - event.heldMs);
+        else this.#heardMs.delete(event.request);
+        return;
       case "gave-up":
         return this.#gaveUp(event.request, event.session);
       case "ended":
@@ -1957,7 +1957,7 @@ export class EtcdStore implements Store {
         return isLeft ? void this.#sessions.end(session, []) : undefined;
       }
       case "time":
-        return this.#heardTime(event.value, event.revision);
+        return this.#heardTime(event.value);
     }
   }
 
@@ -1968,10 +1968,9 @@ export class EtcdStore implements Store {
   }
 
   #waitLeftMs(known: Waiter): number {
-    const entry = this.#mirror.waitOf(known);
-    const value = known instanceof Conversion ? parseConversion(entry?.value) : parseRequest(entry?.value);
-    if (!entry || value?.waitMs === undefined) return Infinity;
-    return Math.max(0, value.waitMs - this.#ageMs(value, entry, known));
+    const text = this.#mirror.waitOf(known)?.value;
+    const value = known instanceof Conversion ? parseConversion(text) : parseRequest(text);
+    return value?.waitMs === undefined ? Infinity : Math.max(0, value.waitMs - this.#ageMs(value, known));
   }
 
   /** Deletes a wait whose daemon should have done so, since it blocks others; again until it is gone. */
@@ -2543,16 +2542,8 @@ export class EtcdStore implements Store {
 
   /** Converts a point in time that a daemon has written down into monotonic time of this one. */
   #monotonic({ clock, atMs, sinceMs }: Moment): number {
-    const zeroMs = this.#zeroMs(clock);
+    const zeroMs = this.#clocks.get(clock);
     return zeroMs === undefined ? sinceMs - this.#epochMs : atMs - zeroMs;
-  }
-
-  /** Returns what a clock showed at monotonic zero here; undefined unless it was told after that revision. */
-  #zeroMs(clock: string, revision = 0): number | undefined {
-    const { host } = this.#options;
-    if (clock === host.clock) return host.zeroMs;
-    const other = this.#clocks.get(clock);
-    return other && other.revision > revision ? other.zeroMs : undefined;
   }
 
   /** Converts a point in monotonic time into the form for other daemons. */
@@ -2561,32 +2552,19 @@ export class EtcdStore implements Store {
     return { clock, atMs: Math.round(zeroMs + ms) };
   }
 
-  /** Notes that a wait or a lock is `ageMs` old at least. */
-  #heardOf(known: Waiter, ageMs: number): void {
-    if (!this.#follower.isFollowing) return void this.#heardMs.delete(known);
-    const now = this.#now;
-    this.#heardMs.set(known, now - ageMs);
-    // Either the news is late, or the clock of its writer has stood still.
-    if (now - Math.max(known.sinceMs + ageMs, this.#timeAskedMs) > LATE_NEWS_MS) {
-      void this.#work.run(this.#tellTime(true));
-    }
-  }
-
   /**
-   * Returns the age of a wait or a lock in milliseconds. It is 0 when this daemon has neither heard of it nor
-   * been told the time of its writer, so that nothing ends early. That clock may have stood still: it counts
-   * against what was heard only if it was told after the write.
+   * Returns the age of a stamp, in milliseconds. It is 0 when no daemon of that host has reported its time
+   * since this one started, so that nothing ends early.
    */
-  #ageMs({ clock, atMs }: Stamp, { modified }: Entry, known: Waiter): number {
-    const now = this.#now;
+  #ageMs({ clock, atMs }: Stamp, known: Waiter): number {
     const heardMs = this.#heardMs.get(known);
-    const zeroMs = this.#zeroMs(clock, heardMs === undefined ? 0 : modified);
-    return Math.max(now - (heardMs ?? now), zeroMs === undefined ? 0 : zeroMs + now - atMs);
+    if (heardMs !== undefined) return this.#now - heardMs;
+    const zeroMs = this.#clocks.get(clock);
+    return zeroMs === undefined ? 0 : Math.max(0, zeroMs + this.#now - atMs);
   }
 
   /** Reports the time of this host to other daemons; `asks`: they report theirs. */
   async #tellTime(asks: boolean): Promise<void> {
-    if (asks) this.#timeAskedMs = this.#now;
     for (let attempt = 0; !this.#work.isClosed; attempt++) {
       const time: TimeValue = { ...this.#stamp(this.#now), asks };
       const tell = put(this.#layout.barrier, JSON.stringify(time));
@@ -2602,10 +2580,10 @@ export class EtcdStore implements Store {
     }
   }
 
-  #heardTime({ clock, atMs, asks }: TimeValue, revision: number): void {
+  #heardTime({ clock, atMs, asks }: TimeValue): void {
     if (clock === this.#options.host.clock) return;
     const isNew = !this.#clocks.has(clock);
-    this.#clocks.set(clock, { zeroMs: atMs - this.#now, revision });
+    this.#clocks.set(clock, atMs - this.#now);
     if (isNew) this.#mirror.retime();
     if (asks) void this.#work.run(this.#tellTime(false));
   }

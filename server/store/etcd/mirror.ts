@@ -76,7 +76,7 @@ export type ClusterEvent =
   | { readonly what: "unsearched"; readonly id: SessionId }
   | { readonly what: "session"; readonly id: SessionId; readonly session: KnownSession }
   | { readonly what: "session-gone"; readonly id: SessionId }
-  | { readonly what: "time"; readonly value: TimeValue; readonly revision: number };
+  | { readonly what: "time"; readonly value: TimeValue };
 
 /** The changes that a mirror has applied. */
 export interface News {
@@ -327,7 +327,7 @@ export class Mirror {
     if (!at) return;
     if (at.section === "b") {
       const value = parseTime(entry.value);
-      return void (value && events.push({ what: "time", value, revision: entry.modified }));
+      return void (value && events.push({ what: "time", value }));
     }
     const known = { entry, at };
     this.keys.set(entry.key, known);

@@ -338,65 +338,23 @@ Deno.test("[P-23] [P-35] [P-38] EtcdStore ends holds and waits in their time at 
   }
 });
 
-/** Ways in which daemon 1 misses the news of the first 20 s. Each returns what ends that. */
-const LATE: Readonly<Record<string, (stage: FakeEtcdStage) => () => void>> = {
-  "its member hangs": ({ etcd }) => {
-    etcd.deaf = 1;
-    return () => {
-      etcd.deaf = undefined;
-      etcd.cut();
-    };
-  },
-  "it is paused": ({ etcd }) => {
-    etcd.isHeldBack = true;
-    return () => {
-      etcd.isHeldBack = false;
-      etcd.tell();
-    };
-  },
-};
-
-for (const [how, miss] of Object.entries(LATE)) {
-  Deno.test(`[P-23] [P-35] EtcdStore ends holds and waits in their time at a daemon that hears late: ${how}`, async () => {
-    await using stage = new FakeEtcdStage({ daemons: 2 });
-    const [one, two] = openAtFirst(stage);
-    await playOnStores(stage, "b 1 EX y -> +b1");
-    const hear = miss(stage);
-    one.acquire({ session: A, request: 1, names: ["x"], mode: "EX", waitMs: 0, maxHoldMs: 50_000 }, 0);
-    one.acquire({ session: A, request: 2, names: ["y"], mode: "EX", waitMs: 40_000 }, 0);
-    await eventually("the wait", () => [...stage.etcd.entries.keys()].some((key) => key.startsWith("t/w/y")));
-    stage.nowMs = 20_000;
-    hear();
-    await stage.settle();
-    deepEqual(said(stage), ["granted a1"]);
-    one.leaveSession(A);
-    ok(await adopt(two, "d1"));
-    await stage.settle();
-    stage.move("a", two);
-    await playOnStores(
-      stage,
-      `
-      at 39900       -> ?a1 10100
-      at 40100       -> -a2 TIMEOUT
-      at 49900       ->
-      at 50100       -> !a1 max-hold`,
-    );
-  });
-}
-
-Deno.test("[P-35] [I-12] EtcdStore ends no hold early at another daemon, though the first one's machine stood still", async () => {
+Deno.test("[P-35] [I-12] EtcdStore ends no hold early at another daemon, though etcd was slow to grant it", async () => {
   await using stage = new FakeEtcdStage({ daemons: 2 });
   const [one, two] = openAtFirst(stage);
-  await playOnStores(stage, "a 1 EX x hold 30000 -> +a1\nat 10000 ->");
-  stage.hosts[0]!.zeroMs -= 60_000;
-  // It tells its time no more.
-  stage.etcd.fate = (transaction) => JSON.stringify(transaction).includes("asks") ? "request-lost" : "fine";
-  one.acquire({ session: A, request: 2, names: ["y"], mode: "EX", waitMs: 0, maxHoldMs: 90_000 }, 10_000);
-  await eventually("the grant", () => said(stage).includes("granted a2"));
+  await playOnStores(stage, "a 1 EX y -> +a1");
+  stage.etcd.fate = (transaction) => {
+    if (JSON.stringify(transaction).includes("t/h/x")) stage.nowMs = 1_500;
+    return "fine";
+  };
+  one.acquire({ session: A, request: 2, names: ["x"], mode: "EX", waitMs: Infinity, maxHoldMs: 30_000 }, 0);
+  await stage.settle();
+  deepEqual(said(stage), ["granted a2"]);
+  equal(one.holdingsOf(A).locks[1]?.expires, stage.clock.wallMs() + 30_000);
   one.leaveSession(A);
   ok(await adopt(two, "d1"));
-  const nowMs = stage.clock.wallMs() + CLOCKS_APART_MS;
-  deepEqual(two.holdingsOf(A).locks.map(({ expires }) => expires! - nowMs), [20_000, 90_000]);
+  await stage.settle();
+  stage.move("a", two);
+  await playOnStores(stage, "at 31400 -> ?a2 100\nat 31600 -> !a2 max-hold");
 });
 
 Deno.test("[P-35] [I-12] EtcdStore ends a hold when its holder was told, though others heard of the grant sooner", async () => {
