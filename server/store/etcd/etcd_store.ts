@@ -239,12 +239,14 @@ export class EtcdStore implements Store {
   readonly #undecided = new Set<LocalRequest | LocalConversion | Waiter>();
   readonly #dueQuota: Quota;
   readonly #taskTurns: CallLimiter;
-  readonly #breakTurns: CallLimiter;
+  /** For long searches in the mirror: for locks to break, and for deadlocks. */
+  readonly #searchTurns: CallLimiter;
   readonly #scanQuota: Quota;
   readonly #restoreQuota: Quota;
   /** Names with long queues at which waits may be granted, once there is time to look. */
   readonly #unscanned = new Set<string>();
-  #isSearching = false;
+  /** Sessions whose waits are being searched for deadlocks. */
+  readonly #searching = new Set<EtcdSession>();
   /** Makes effects from the mirror's data; the last one is in `#said`. */
   readonly #answers: Answers;
   #said: Effect | undefined;
@@ -285,7 +287,7 @@ export class EtcdStore implements Store {
     }, wake);
     this.#dueQuota = new Quota(DUE_PER_LOOK, options.nextLook);
     this.#taskTurns = new CallLimiter(options.nextLook, { most: Infinity, perLook: TASKS_PER_LOOK });
-    this.#breakTurns = new CallLimiter(options.nextLook, { most: Infinity, perLook: 1 });
+    this.#searchTurns = new CallLimiter(options.nextLook, { most: Infinity, perLook: 1 });
     this.#scanQuota = new Quota(SCANNED_PER_LOOK, options.nextLook);
     this.#restoreQuota = new Quota(RESTORED_PER_LOOK, options.nextLook);
     this.#clocks.set(host.clock, host.zeroMs);
@@ -917,7 +919,7 @@ export class EtcdStore implements Store {
     await this.#catchUp();
     // Thousands of breaks may have waited for the same write, and their name may have thousands of holders.
     const scan = () => Promise.resolve(isWanted() && toBreak(this.#mirror.resources, name, token));
-    const found = await this.#breakTurns.run(scan, caller);
+    const found = await this.#searchTurns.run(scan, caller);
     if (!found) return undefined;
     const { meant, other } = found;
     for (const place of meant) {
@@ -2040,24 +2042,26 @@ export class EtcdStore implements Store {
     if (session.notes.length > most) this.#deleteLater(session, session.notes.splice(0, 1));
   }
 
-  /** Begins the long searches for deadlocks that a session needs: one at a time, and sessions take turns. */
-  #searchLater(session: SessionId): void {
-    const { unsearched } = this.#mirror;
-    if (this.#isSearching || !this.#sessions.all.has(session) || !unsearched.has(session)) return;
-    const search = async () => {
-      for (let isFound = true; isFound && !this.#work.isClosed;) {
-        isFound = false;
-        for (const id of [...unsearched.keys()].filter((id) => this.#sessions.all.has(id))) {
-          await this.#options.nextLook();
-          isFound = true;
-          const [waiter] = unsearched.get(id) ?? [];
-          const cycle = waiter && this.#mirror.search(waiter, (other) => this.#isOver(other));
-          if (cycle) this.#breakCircle(waiter, cycle);
-        }
-      }
-      this.#isSearching = false;
+  /** Begins the long searches for deadlocks that a session needs, each in a turn of its own. */
+  #searchLater(id: SessionId): void {
+    const session = this.#sessions.all.get(id);
+    const next = () => {
+      const isHere = this.#sessions.all.get(id) === session && !this.#work.isClosed;
+      return isHere ? this.#mirror.unsearched.get(id)?.values().next().value : undefined;
     };
-    this.#isSearching = true;
+    if (!session || this.#searching.has(session) || !next()) return;
+    const searchNext = () => {
+      const waiter = next();
+      const cycle = waiter && this.#mirror.search(waiter, (other) => this.#isOver(other));
+      if (cycle) this.#breakCircle(waiter, cycle);
+      return Promise.resolve();
+    };
+    const search = async () => {
+      await this.#options.nextLook();
+      while (next()) await this.#searchTurns.run(searchNext, { session: id, account: session.account });
+      this.#searching.delete(session);
+    };
+    this.#searching.add(session);
     void this.#work.run(search());
   }
 

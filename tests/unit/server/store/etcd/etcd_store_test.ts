@@ -807,6 +807,36 @@ Deno.test("[P-33] [P-86] EtcdStore leaves the search for a long circle to the da
   deepEqual([said(stage), searches], [["refused a200 DEADLOCK"], 1]);
 });
 
+Deno.test("[P-33] [P-86] EtcdStore searches for long circles in the turns of accounts, not of sessions", async () => {
+  await using stage = new FakeEtcdStage({ daemons: 1, limits: { locksMax: 1e5 } });
+  const store = stage.stores[0]!;
+  const sessions = Array.from({ length: 11 }, (_, index) => `s${index}` as SessionId);
+  // In each session 70 owners hold a name, and wait for that of the next one.
+  const ask = (session: SessionId, request: number, owner: number, name: number) => {
+    const names = [`${session}/${name}`];
+    store.acquire({ session, request, names, mode: "EX", waitMs: Infinity, owner: `${owner}` }, 0);
+  };
+  for (const session of sessions) {
+    store.openSession(session, undefined, 0, { graceMs: 0, account: session === "s10" ? "ann" : "eve" });
+    for (let owner = 1; owner <= 70; owner++) ask(session, owner, owner, owner);
+    await stage.settle();
+    for (let owner = 1; owner < 70; owner++) ask(session, 70 + owner, owner, owner + 1);
+    await stage.settle();
+  }
+  said(stage);
+  stage.etcd.isHeldBack = true;
+  for (const session of sessions) ask(session, 140, 70, 1);
+  await store.settled();
+  stage.etcd.isHeldBack = false;
+  stage.etcd.tell();
+  await stage.settle();
+  const refused = stage.effects.map((one) =>
+    one.type === "refused" && one.code === "DEADLOCK" && one.session
+  );
+  deepEqual(refused.toSorted(), sessions.toSorted());
+  ok(refused.indexOf(sessions[10]!) < 4, refused.join());
+});
+
 Deno.test("[I-9] EtcdStore refuses a wait that others take for a victim, behind one that a long search has refused", async () => {
   await using stage = new FakeEtcdStage({ daemons: 2 });
   const ask = await chainOfOwners(stage);
