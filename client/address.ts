@@ -50,7 +50,9 @@ export type Certificates = string | (() => string);
 
 /** Returns the certificates as they are now. */
 export function presentText(certificates: Certificates | undefined): string | undefined {
-  return typeof certificates === "function" ? certificates() : certificates;
+  const text = typeof certificates === "function" ? certificates() : certificates;
+  if (Object(text).then) throw unsupported("ca gives a promise: want a text, as from readFileSync");
+  return text;
 }
 
 function isTcp({ protocol }: URL): boolean {

@@ -69,6 +69,7 @@ export class WorkerConnections {
       new Promise((resolve, reject) => {
         signal.throwIfAborted();
         if (this.#failure !== undefined) throw this.#failure;
+        const ca = presentText(this.#ca);
         const id = ++this.#lastId;
         const onAbort = () => {
           // Closes at once, without waiting for the worker: it may be the worker that does not respond.
@@ -83,7 +84,7 @@ export class WorkerConnections {
         });
         this.#transports.set(id, transport);
         signal.addEventListener("abort", onAbort);
-        this.post({ do: "open", id, url: address.href, ca: presentText(this.#ca) });
+        this.post({ do: "open", id, url: address.href, ca });
       });
   }
 

@@ -296,6 +296,8 @@ Deno.test({
       const untrusted = { name: "ConnectionError", code: "UNSUPPORTED" };
       await rejects(connect(url, { ...options, ca: Deno.readTextFileSync(wrong.ca) }), untrusted);
       await rejects(connect(url, options), untrusted);
+      const ca = (() => Deno.readTextFile(right.ca)) as never;
+      await rejects(connect(url, { ...options, ca }), { code: "UNSUPPORTED", message: /ca gives a promise/ });
     }
     await rejects(
       connect(`distrilock://localhost:${daemon.tcpPort}`, { connectTimeoutMs: 1_000 }),
