@@ -51,8 +51,9 @@ export type Certificates = string | (() => string);
 /** Returns the certificates as they are now. */
 export function presentText(certificates: Certificates | undefined): string | undefined {
   const text = typeof certificates === "function" ? certificates() : certificates;
-  if (Object(text).then) throw unsupported("ca gives a promise: want a text, as from readFileSync");
-  return text;
+  if (!Object(text).then) return text;
+  Promise.resolve(text).catch(() => {});
+  throw unsupported("ca gives a promise: want a text, as from readFileSync");
 }
 
 function isTcp({ protocol }: URL): boolean {

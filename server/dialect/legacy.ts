@@ -96,7 +96,8 @@ function faultOf({ VersionMajor, VersionMinor, Command, LockName }: LegacyReques
  * is too large becomes the largest that can be repeated in the answer.
  */
 function numberOr0(value: unknown): number {
-  return Number.isInteger(value) ? Math.min(value as number, Number.MAX_SAFE_INTEGER) : 0;
+  if (typeof value !== "number" || Math.trunc(value) !== value) return 0;
+  return Math.sign(value) * Math.min(Math.abs(value), Number.MAX_SAFE_INTEGER);
 }
 
 export interface LegacyOptions {

@@ -296,7 +296,7 @@ Deno.test({
       const untrusted = { name: "ConnectionError", code: "UNSUPPORTED" };
       await rejects(connect(url, { ...options, ca: Deno.readTextFileSync(wrong.ca) }), untrusted);
       await rejects(connect(url, options), untrusted);
-      const ca = (() => Deno.readTextFile(right.ca)) as never;
+      const ca = (() => Deno.readTextFile("/no/such.pem")) as never;
       await rejects(connect(url, { ...options, ca }), { code: "UNSUPPORTED", message: /ca gives a promise/ });
     }
     await rejects(

@@ -239,7 +239,7 @@ export class EtcdStore implements Store {
   readonly #undecided = new Set<LocalRequest | LocalConversion | Waiter>();
   readonly #dueQuota: Quota;
   readonly #taskTurns: CallLimiter;
-  /** For long searches in the mirror: for locks to break, and for deadlocks. */
+  readonly #breakTurns: CallLimiter;
   readonly #searchTurns: CallLimiter;
   readonly #scanQuota: Quota;
   readonly #restoreQuota: Quota;
@@ -287,6 +287,7 @@ export class EtcdStore implements Store {
     }, wake);
     this.#dueQuota = new Quota(DUE_PER_LOOK, options.nextLook);
     this.#taskTurns = new CallLimiter(options.nextLook, { most: Infinity, perLook: TASKS_PER_LOOK });
+    this.#breakTurns = new CallLimiter(options.nextLook, { most: Infinity, perLook: 1 });
     this.#searchTurns = new CallLimiter(options.nextLook, { most: Infinity, perLook: 1 });
     this.#scanQuota = new Quota(SCANNED_PER_LOOK, options.nextLook);
     this.#restoreQuota = new Quota(RESTORED_PER_LOOK, options.nextLook);
@@ -919,7 +920,7 @@ export class EtcdStore implements Store {
     await this.#catchUp();
     // Thousands of breaks may have waited for the same write, and their name may have thousands of holders.
     const scan = () => Promise.resolve(isWanted() && toBreak(this.#mirror.resources, name, token));
-    const found = await this.#searchTurns.run(scan, caller);
+    const found = await this.#breakTurns.run(scan, caller);
     if (!found) return undefined;
     const { meant, other } = found;
     for (const place of meant) {
