@@ -2340,7 +2340,12 @@ export class EtcdStore implements Store {
     // In etcd the lock may have either mode. So its client is told of the weaker one, and the lock gets that
     // when etcd answers. Of PR and CW neither is weaker: they have to wait for etcd.
     if (covers(lock.mode, mode)) this.#giveConverted(lock, reply, mode);
-    else if (covers(mode, lock.mode)) this.#give(reply, refusal ?? unavailable(reply, reply.what));
+    else if (covers(mode, lock.mode)) {
+      // One that waits has no refusal only while its lock is being released.
+      const own = () =>
+        isWaiting ? this.#blockedConversion(conversion, "TIMEOUT") : unavailable(reply, reply.what);
+      this.#give(reply, refusal ?? own());
+    }
   }
 
   /**

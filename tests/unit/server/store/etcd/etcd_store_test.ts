@@ -237,6 +237,18 @@ Deno.test("[I-7] EtcdStore knows in which mode a lock is whose conversion was do
   }
 });
 
+Deno.test("[P-38] EtcdStore tells a conversion whose wait ends during the release of its lock of a timeout", async () => {
+  await using stage = new FakeEtcdStage({ daemons: 1 });
+  await playOnStores(stage, "a 1 PR -> +a1\nb 1 PR -> +b1\na conv 1 EX as 7 wait 100 ->");
+  stage.etcd.turnsOf = () => 50;
+  stage.home("a").release({ session: "a" as SessionId, request: 8, lock: 1 }, 0);
+  await turnsPass(5);
+  stage.nowMs = 100;
+  stage.home("a").tick(100);
+  await stage.settle();
+  deepEqual(said(stage), ["refused a7 TIMEOUT", "released a8"]);
+});
+
 Deno.test("[P-31] [I-7] EtcdStore does not take a conversion back that was done, when it is sent again and cancelled", async () => {
   await using stage = new FakeEtcdStage();
   await playOnStores(stage, "a 1 PR -> +a1\na conv 1 EX as 7 -> ~a7 EX");
