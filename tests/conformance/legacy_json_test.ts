@@ -70,6 +70,21 @@ Deno.test("[L-10] a peer that works for long, and answers no ping, has its lock 
   deepEqual(await ask(peer, COMMAND.verify, "a"), { Result: RESULT.success, Reason: "", IsLocked: true });
 });
 
+Deno.test("a native peer that is silent on a WebSocket has its lock for as long as --heartbeat allows", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path, ["--heartbeat", "1m", "--request-timeout", "1s"]);
+  using peer = await RawWebSocket.connect(daemon, "/v1/ws");
+  const isDone = async (request: object) => {
+    await peer.say(JSON.stringify(request));
+    return JSON.parse(new TextDecoder().decode((await peer.hear())?.payload)).ok;
+  };
+  equal(await isDone({ id: 1, op: "hello", version: 1 }), true);
+  equal(await isDone({ id: 2, op: "acquire", name: "a" }), true);
+  using http = await Deno.connect({ port: daemon.httpPort });
+  while (await http.read(new Uint8Array(1_024)) !== null);
+  equal(await isDone({ id: 3, op: "verify", lock: 2 }), true);
+});
+
 Deno.test("[L-5] locks are in <name>.lck, and those of . and .. beside all others", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);

@@ -150,6 +150,24 @@ Deno.test("a user whom files are closed to is told what mends it: the group, or 
   }
 });
 
+Deno.test("a daemon that cannot open a lock file says chown at its start and in /readyz, and serves other names", async () => {
+  if (Deno.uid() !== 0) return console.log("not tried: only root can give files to another user");
+  using directory = temporaryDirectory();
+  Deno.writeTextFileSync(`${directory.path}/job.lck`, "", { mode: 0o600 });
+  Deno.chownSync(`${directory.path}/job.lck`, NOBODY, NOBODY);
+  await using daemon = await startDaemonProcess(directory.path, [], {}, [], [
+    "setpriv",
+    "--bounding-set=-all",
+  ]);
+  match(String(daemon.log.find(({ event }) => event === "directory.forbidden")?.advice), /^chown -R 0:0 /);
+  await using client = await connect(daemon.url);
+  await rejects(client.acquire("job"), { code: "STORE_UNAVAILABLE" });
+  await client.acquire("other");
+  const answer = await fetch(`http://127.0.0.1:${daemon.httpPort}/readyz?verbose`);
+  match(await answer.text(), /store ok, but .*chown/);
+  equal(answer.status, 200);
+});
+
 /** Says what the doctor finds wrong. It is loaded by root: nobody else may be able to read this project. */
 const AS_NOBODY = `
   import { Libc } from "${new URL("../../ffi/libc.ts", import.meta.url)}";

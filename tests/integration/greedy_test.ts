@@ -15,12 +15,12 @@ import {
   temporaryDirectory,
 } from "../support/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";
-import { turnsPass } from "../support/stage_steps.ts";
+import { countCalls, turnsPass } from "../support/stage_steps.ts";
 import { pause } from "../support/storm_players.ts";
 import { type Greedy, type GreedyKind, startGreedy } from "../support/greedy.ts";
 import { readToEnd } from "../support/hostile_input.ts";
 import { rawHttp, UPGRADE } from "../support/raw_http.ts";
-import { connectRaw, type Transport, TRANSPORTS } from "../support/raw_peer.ts";
+import { connectRaw, type RawPeer, type Transport, TRANSPORTS } from "../support/raw_peer.ts";
 import { OPCODE, RawWebSocket, webSocketBytes } from "../support/raw_web_socket.ts";
 
 const RENEWALS = 9;
@@ -305,3 +305,18 @@ for (const [transport, hasTls] of TRANSPORTS.flatMap((each) => [[each, false], [
     },
   });
 }
+
+Deno.test("an event is encoded once for all who watch", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path);
+  await using stack = new AsyncDisposableStack();
+  const peers: RawPeer[] = [];
+  for (let count = 0; count < 10; count++) peers.push(stack.use(await connectRaw(daemon, "tcp")));
+  for (const peer of peers) for (let id = 2; id < 18; id++) await peer.ask({ id, op: "watch", prefix: "" });
+  await using client = await connect(daemon.url);
+  const encodings = await countCalls(JSON, "stringify", async () => {
+    await client.acquire("a");
+    for (const peer of peers) for (let id = 2; id < 18; id++) equal((await peer.hear())?.push, "event");
+  });
+  ok(encodings < 10, `${encodings} encodings for 160 watches`);
+});
