@@ -9,6 +9,7 @@ import { LIFE_MS_MAX, LIFE_MS_MIN } from "../../client/protocol/limits.ts";
 import { lockNameFault, lockNameOf, textOf } from "../../client/protocol/names.ts";
 import { shown } from "../../client/protocol/codec.ts";
 import { epochMsOf } from "../base/clock.ts";
+import { wantsFalse } from "../transport/port.ts";
 import { type HttpLock, type HttpLocks, isSameText } from "./locks.ts";
 import { badRequest, Refusal, retryAfter, STATUS_OF } from "./problem.ts";
 import {
@@ -76,8 +77,7 @@ async function answerText(work: () => Promise<string>): Promise<Answer> {
 
 /** Gives any error at a path of the old form the body `false`, also one that no route has seen. */
 export function errorAsFalse(path: string, answer: Answer): Answer {
-  // A program's base address may be wrong, as with a slash at its end. Below these two it names a lock.
-  if (answer.status < 400 || !/^(?!\/(v1|terraform)\/).*\/(get|release)Lock(\/|$)/.test(path)) return answer;
+  if (answer.status < 400 || !wantsFalse(path)) return answer;
   return { ...answer, headers: { ...answer.headers, ...TEXT }, body: "false" };
 }
 

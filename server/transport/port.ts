@@ -41,11 +41,19 @@ export function wrongPortAnswer(first: Uint8Array, message: string, earlier = ""
     return JSON.stringify({ id: null, ok: false, error: { code: "BAD_REQUEST", message } }) + "\n";
   }
   if (isGob(first[1]) && earlier === "") return gobRefusal(message);
-  // Programs of DoubleDutch's old form take any other body for the key of their lock [D-1].
-  const wantsFalse = /\/(get|release)Lock\b/.test(earlier + new TextDecoder().decode(first.subarray(0, 256)));
-  const [reason, body] = wantsFalse ? [message, "false"] : ["Bad Request", `${message}\n`];
+  const request = earlier + new TextDecoder().decode(first.subarray(0, 4_096));
+  const [reason, body] = wantsFalse(request) ? [message, "false"] : ["Bad Request", `${message}\n`];
   return `HTTP/1.1 400 ${reason}\r\nConnection: close\r\nContent-Type: text/plain; charset=utf-8\r\n` +
     `Content-Length: ${body.length}\r\n\r\n${body}`;
+}
+
+/**
+ * Tells whether a path, or the beginning of a request, is of DoubleDutch's old form. Its programs take any
+ * body but `false` for the key of their lock [D-1].
+ */
+export function wantsFalse(request: string): boolean {
+  // A program's base address may be wrong, as with a slash at its end. Below these two it names a lock.
+  return !/^([A-Z]+ )?\/(v1|terraform)\//.test(request) && /\/(get|release)Lock([/? ]|$)/.test(request);
 }
 
 export class Port {

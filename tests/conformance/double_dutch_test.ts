@@ -175,6 +175,23 @@ testDutch("[D-1] so does one with headers that no route takes", async (_, { http
   }
 });
 
+testDutch("[D-1] [P-89] the same paths get false, whatever refuses them", async (_, daemon) => {
+  const old = ["/getLock", "/getLock?a", "//releaseLock/a/b", `/${"x".repeat(300)}/getLock/a`];
+  const others = ["/v1/names/getLock", "/terraform/getLock", "/getLock-x"];
+  const faults = [
+    [daemon.tcpPort, "Host: localhost"],
+    [daemon.httpPort, "no header"],
+    [daemon.httpPort, "Not-Host: localhost"],
+  ] as const;
+  for (const [port, header] of faults) {
+    for (const path of [...old, ...others]) {
+      const { status, text } = await rawHttp(port, [`GET ${path} HTTP/1.1`, header]);
+      equal(status, 400);
+      match(text, old.includes(path) ? /\r\n\r\nfalse/ : /\r\n\r\n.*Cannot /, `${path}, ${header}: ${text}`);
+    }
+  }
+});
+
 testDutch(
   "[P-85] no part of a refused body is taken for a request, whatever it looks like",
   async (peer, daemon) => {
