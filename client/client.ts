@@ -123,7 +123,7 @@ export class Requester {
    * @throws {LockLostError} when it was granted, but its `ttl` ran out on the way.
    * @throws {TypeError} when `options` is no object, or inherits some.
    * @throws the reason of `signal`, once the server confirmed that nothing is left of the wait, or was silent
-   *   for 2 s.
+   *   for 2 s; 2 s after `wait` at the latest.
    */
   async acquire(names: string | readonly string[], options: AcquireOptions = {}): Promise<Lock> {
     // A copy: the lock reads them at its grant, and the caller may change its own meanwhile.

@@ -190,8 +190,8 @@ export interface Lock extends AsyncDisposable {
   assertHeld(): void;
   /**
    * Changes the mode without releasing the lock. Until this is settled, do only what both modes allow. If the
-   * conversion is refused, times out or is aborted, the old mode is still held. But if the server was silent
-   * for 2 s after that, or there is no connection, it may still convert the lock: {@link mode} and
+   * conversion is refused, times out or is aborted, the old mode is still held. But if the server has not
+   * confirmed that in time, or there is no connection, it may still convert the lock: {@link mode} and
    * {@link token} change when it answers. So after a conversion to a weaker mode, count on that one only.
    *
    * ```ts ignore
@@ -203,7 +203,7 @@ export interface Lock extends AsyncDisposable {
    *   conversion wait for each other, or with `BAD_REQUEST` for a lock of several names.
    * @throws {LockLostError} when the lock was lost before.
    * @throws the reason of `signal`, once the server confirmed that the old mode is held as before, or was
-   *   silent for 2 s; at once without a connection.
+   *   silent for 2 s; 2 s after `wait` at the latest; at once without a connection.
    */
   convert(mode: ModeName, options?: ConvertOptions): Promise<void>;
   /**
@@ -414,12 +414,11 @@ class SessionLock implements Lock {
       { lock: this.id, mode, wait },
       (answer) => this.#converted(answer),
     );
-    const end = await endOfWait(this.#session, asked, { wait, signal });
+    const withdraw = () => requests.withdraw(asked);
+    const end = await endOfWait(this.#session, asked, { wait, signal, withdraw });
     if (end === undefined) return await keepingAlive(this.#session.clock, this.#heeding(asked.answer));
-    const withdrawn = requests.withdraw(asked);
-    const isAnswered = end.isAnswered && !await endOfWait(this.#session, { answer: withdrawn }, { wait: 0 });
     // A conversion that succeeded before its cancel arrived stays done.
-    if (!isAnswered || (await withdrawn)[1].status === "rejected") throw end.reason;
+    if (end.withdrawn?.[1].status !== "fulfilled") throw end.reason;
   }
 
   async renew(ttl?: number): Promise<void> {
@@ -713,7 +712,7 @@ export class Locks {
 
   /**
    * Sends an acquire with these fields. After an abort, the promise is rejected when the server has confirmed
-   * that the request is gone, or was silent for {@link ANSWER_MS}; a lock that was granted meanwhile is
+   * that the request is gone, or is {@link ANSWER_MS} late with that; a lock that was granted meanwhile is
    * released. Without a connection the promise is rejected at once, and the server is told later.
    *
    * @throws {LockTimeoutError} also when the wait is over and the server is silent.
@@ -747,10 +746,9 @@ export class Locks {
     const confirmed = answer.then((lock) => isLate ? keepingAlive(clock, this.#confirmed(lock)) : lock);
     confirmed.catch(() => this.session.abandon(id));
     const asked = { id, answer: confirmed };
-    const end = await endOfWait(this.session, asked, { wait: fields.wait, signal });
+    const withdraw = () => this.#withdraw(asked);
+    const end = await endOfWait(this.session, asked, { wait: fields.wait, signal, withdraw });
     if (end === undefined) return (await keepingAlive(clock, confirmed)).handOver();
-    const withdrawn = this.#withdraw(asked);
-    if (end.isAnswered) await endOfWait(this.session, { answer: withdrawn }, { wait: 0 });
     throw end.reason;
   }
 
@@ -853,16 +851,11 @@ export class Locks {
   }
 }
 
-/**
- * Waits for the answer to a request that waits at the server. Resolves to undefined when it arrived, else to
- * why the wait is over, and whether the server can be expected to answer the next request.
- */
-async function endOfWait(
-  session: LockSession,
-  { id, answer }: { readonly id?: number; readonly answer: Promise<unknown> },
-  { wait, signal }: ConvertOptions,
-): Promise<{ readonly reason: unknown; readonly isAnswered: boolean } | undefined> {
-  const { clock, requests } = session;
+/** Starts a timer whose signal aborts when the answer to a request with this `wait` is overdue. */
+function answerTimer(
+  { clock, requests }: LockSession,
+  { id, wait }: { id?: number; wait: number | undefined },
+) {
   const overdue = new AbortController();
   let stop = () => {};
   // A try has no time of its own that could be over: it waits for its turn while the server answers others.
@@ -875,12 +868,34 @@ async function endOfWait(
     else stop = clock.after(ANSWER_MS / 2, () => look(readCount));
   };
   if (typeof wait === "number" && wait >= 0) stop = clock.after(wait + ANSWER_MS / 2, () => look(-1));
+  return { signal: overdue.signal, stop: () => stop() };
+}
+
+/**
+ * Waits for the answer to a request that waits at the server. Resolves to undefined when it arrived. Else it
+ * calls `withdraw`, and resolves to why the wait is over; after an abort also to the result of `withdraw`, if
+ * that came in time.
+ */
+async function endOfWait<T>(
+  session: LockSession,
+  { id, answer }: Asked<unknown>,
+  { wait, signal, withdraw }: ConvertOptions & { readonly withdraw: () => Promise<T> },
+): Promise<{ readonly reason: unknown; readonly withdrawn?: T | undefined } | undefined> {
+  const overdue = answerTimer(session, { id, wait });
+  const isInTime = (promise: Promise<unknown>, signal: AbortSignal | undefined) =>
+    keepingAlive(session.clock, isSettledFirst(promise, signal, overdue.signal));
   try {
-    if (await keepingAlive(clock, isSettledFirst(answer, signal, overdue.signal))) return undefined;
+    if (await isInTime(answer, signal)) return undefined;
+    const withdrawn = withdraw();
+    if (signal?.aborted) {
+      if (!session.isConnected) return { reason: signal.reason };
+      const silence = answerTimer(session, { wait: 0 });
+      const isConfirmed = await isInTime(withdrawn, silence.signal).finally(silence.stop);
+      return { reason: signal.reason, withdrawn: isConfirmed ? await withdrawn : undefined };
+    }
   } finally {
-    stop();
+    overdue.stop();
   }
-  if (signal?.aborted) return { reason: signal.reason, isAnswered: session.isConnected };
   // Made here, and not by the timer, so that its stack has the caller.
   const { code, message: why } = session.refusal?.code === "UNAUTHENTICATED"
     ? session.refusal
@@ -888,8 +903,7 @@ async function endOfWait(
   const message = `Cannot lock within ${wait} ms: ${why}`;
   const cause = new ConnectionError(message, { code });
   // A try has no time that could be over: its caller must not think that another one has the lock.
-  const reason = wait === 0 ? cause : new LockTimeoutError({ code: "TIMEOUT", message, cause });
-  return { reason, isAnswered: false };
+  return { reason: wait === 0 ? cause : new LockTimeoutError({ code: "TIMEOUT", message, cause }) };
 }
 
 /**

@@ -1385,6 +1385,34 @@ Deno.test("[I-17] an abort ends a wait soon, also when a server that is connecte
   deepEqual([lock.held, lock.mode, lock.token], [true, "EX", 999]);
 });
 
+for (const abortMs of [500, 2_500]) {
+  Deno.test(`[I-17] an abort after ${abortMs} ms makes no wait longer, though its cancel is not answered`, async () => {
+    const opened = await openClient();
+    const { client, server, clock } = opened;
+    const lock = await grantedLock(opened, "a", { mode: "PR" });
+    const controller = new AbortController();
+    const options = { wait: 1_000, signal: controller.signal };
+    const waits = [client.acquire("b", options), lock.convert("EX", options)];
+    const ids = [server.take("acquire").id, server.take("convert").id];
+    for (let nowMs = 0; nowMs < 3_000; nowMs += 500) {
+      if (nowMs === abortMs) {
+        controller.abort(new Error("enough"));
+        await settle();
+        for (const id of ids) equal(server.take("cancel").request, id);
+      }
+      for (const wait of waits) equal(await stateOf(wait), "pending");
+      const verifying = lock.verify();
+      server.say({ id: server.take("verify").id, ok: true, lock: lock.id, token: lock.token });
+      await verifying;
+      await clock.advance(500);
+    }
+    for (const wait of waits) {
+      equal(await stateOf(wait), "rejected");
+      await rejects(wait, { message: "enough" });
+    }
+  });
+}
+
 Deno.test("[P-18] Lock.signal aborts a margin before the server's word is over, when nothing comes from there", async () => {
   const opened = await openVouched();
   const { client, server, clock } = opened;
