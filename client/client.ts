@@ -165,7 +165,7 @@ export class Requester {
       try {
         return await session.locks.acquire(timed, options);
       } catch (error) {
-        if (!(error instanceof LockError)) throw error;
+        if (!isRefusal(error, options)) throw error;
         if (leftMs === 0 && isWaiting && error.code === "BUSY") {
           throw new LockTimeoutError({ ...error, code: "TIMEOUT", message: error.message });
         }
@@ -211,7 +211,7 @@ export class Requester {
       checkCallbacks({}, arguments[2]);
       return await this.acquire(names, { ...checkedOptions(options), wait: 0 });
     } catch (error) {
-      if (error instanceof LockError && error.code === "BUSY") return null;
+      if (isRefusal(error, options) && error.code === "BUSY") return null;
       throw error;
     }
   }
@@ -274,7 +274,7 @@ export class Requester {
     try {
       lock = await this.acquire(name, { ...options, every: everyMs });
     } catch (error) {
-      if (error instanceof LockError && error.done) return { ran: false, done: error.done };
+      if (isRefusal(error, options) && error.done) return { ran: false, done: error.done };
       throw error;
     }
     return { ran: true, result: await runHolding(lock, refusingGenerator(body), () => lock.markDone()) };
@@ -287,10 +287,17 @@ export class Requester {
     try {
       return await this.#failover.session(wait);
     } catch (error) {
-      if (!(error instanceof ConnectionError) || clock.now() < untilMs) throw error;
+      if (!isRefusal(error, wait) || !(error instanceof ConnectionError) || clock.now() < untilMs) {
+        throw error;
+      }
       throw new LockTimeoutError({ code: "TIMEOUT", message: error.message, cause: error });
     }
   }
+}
+
+/** Whether an error is about the request itself. The reason of its abort may be the error of another one. */
+function isRefusal(error: unknown, options: Pick<AcquireOptions, "signal">): error is LockError {
+  return error instanceof LockError && error !== options.signal?.reason;
 }
 
 /** Throws a TypeError for a listener that is no function, and for a body, which only `request` would run. */

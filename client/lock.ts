@@ -854,17 +854,17 @@ export class Locks {
 /** Starts a timer whose signal aborts when the answer to a request with this `wait` is overdue. */
 function answerTimer(
   { clock, requests }: LockSession,
-  { id, wait }: { id?: number; wait: number | undefined },
+  { id, wait, signal }: ConvertOptions & { readonly id?: number },
 ) {
   const overdue = new AbortController();
   let stop = () => {};
   // A try has no time of its own that could be over: it waits for its turn while the server answers others.
-  // A wait does so only behind hundreds of requests, until the server has read it.
+  // A wait does so only behind hundreds of requests, until the server has read it. An abort ends both.
   const awaitsTurn = wait === 0 || requests.isQueued(id);
   const look = (readBefore: number) => {
     const readCount = awaitsTurn ? requests.readCount(wait === 0 ? undefined : id) : 0;
     // The first look never ends it: this process may have been too busy to hear the answer.
-    if (readCount === readBefore) overdue.abort();
+    if (readCount === readBefore || (readBefore >= 0 && signal?.aborted)) overdue.abort();
     else stop = clock.after(ANSWER_MS / 2, () => look(readCount));
   };
   if (typeof wait === "number" && wait >= 0) stop = clock.after(wait + ANSWER_MS / 2, () => look(-1));
@@ -881,7 +881,7 @@ async function endOfWait<T>(
   { id, answer }: Asked<unknown>,
   { wait, signal, withdraw }: ConvertOptions & { readonly withdraw: () => Promise<T> },
 ): Promise<{ readonly reason: unknown; readonly withdrawn?: T | undefined } | undefined> {
-  const overdue = answerTimer(session, { id, wait });
+  const overdue = answerTimer(session, { id, wait, signal });
   const isInTime = (promise: Promise<unknown>, signal: AbortSignal | undefined) =>
     keepingAlive(session.clock, isSettledFirst(promise, signal, overdue.signal));
   try {

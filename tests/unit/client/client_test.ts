@@ -451,3 +451,29 @@ for (const ending of ["assertHeld", "return", "abort", "abort in another realm"]
     await outcome;
   });
 }
+
+// A term of `lead` aborts with NOT_HELD, and a group of tasks with the error of the first that failed.
+for (const code of ["BUSY", "DONE", "NOT_HELD"] as const) {
+  Deno.test(`Client rejects with the reason of an abort, and does not take ${code} for the server's answer`, async () => {
+    const { client, server } = await openClient();
+    const reason = new LockError({ code, message: "another's", done: { at: 1, by: "another" } });
+    const controller = new AbortController();
+    const { signal } = controller;
+    const ask = () =>
+      [
+        client.acquire("a", { signal }),
+        client.tryAcquire("b", { signal }),
+        client.once("c", { signal, every: "1h" }, () => {}),
+      ].map((asking) => rejects(asking, (error) => error === reason));
+    const before = ask();
+    const requests = before.map(() => server.take("acquire").id);
+    controller.abort(reason);
+    await settle();
+    for (const request of requests) {
+      server.refuse(request, "CANCELLED");
+      server.say({ id: server.take("cancel").id, ok: true, request, was: "waiting" });
+    }
+    await Promise.all([...before, ...ask()]);
+    deepEqual(server.received, []);
+  });
+}

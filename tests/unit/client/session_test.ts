@@ -1385,16 +1385,16 @@ Deno.test("[I-17] an abort ends a wait soon, also when a server that is connecte
   deepEqual([lock.held, lock.mode, lock.token], [true, "EX", 999]);
 });
 
-for (const abortMs of [500, 2_500]) {
-  Deno.test(`[I-17] an abort after ${abortMs} ms makes no wait longer, though its cancel is not answered`, async () => {
+for (const [waitMs, abortMs] of [[0, 500], [1_000, 500], [1_000, 2_500]] as const) {
+  Deno.test(`[I-17] an abort after ${abortMs} ms makes no wait of ${waitMs} ms longer, though its cancel is not answered`, async () => {
     const opened = await openClient();
     const { client, server, clock } = opened;
     const lock = await grantedLock(opened, "a", { mode: "PR" });
     const controller = new AbortController();
-    const options = { wait: 1_000, signal: controller.signal };
+    const options = { wait: waitMs, signal: controller.signal };
     const waits = [client.acquire("b", options), lock.convert("EX", options)];
     const ids = [server.take("acquire").id, server.take("convert").id];
-    for (let nowMs = 0; nowMs < 3_000; nowMs += 500) {
+    for (let nowMs = 0; nowMs < waitMs + 2_000; nowMs += 500) {
       if (nowMs === abortMs) {
         controller.abort(new Error("enough"));
         await settle();
