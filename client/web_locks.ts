@@ -19,7 +19,9 @@
  * @module
  */
 import { type Client, type NamedParty, runHolding } from "./client.ts";
+import { RUNTIME_CLOCK } from "./clock.ts";
 import { LockError } from "./errors.ts";
+import { pause } from "./failover.ts";
 import type { AcquireOptions, Lock } from "./lock.ts";
 import type { Party } from "./protocol/messages.ts";
 import type { Mode } from "./protocol/modes.ts";
@@ -319,52 +321,39 @@ const LOOK_MS_MAX = 200;
  * of the earlier one, and breaks it in turn: the last caller gets the lock.
  *
  * @throws {LockTimeoutError} when holders that could not be broken still held it after `waitMs`; `blockedBy`
- *   names them.
+ *   names them. Also when the server has not answered 2 s after that.
  * @throws {LockError} when the server refused, for instance `DENIED` without the right to break.
  */
 async function stealLock(client: Client, name: string, waitMs: number, more: MoreOptions): Promise<Lock> {
-  const lock = await client.acquire(name, { ...more, mode: "NL" });
+  const untilMs = RUNTIME_CLOCK.now() + waitMs;
+  const lock = await client.acquire(name, { ...more, mode: "NL", wait: waitMs });
+  const attempt = new AbortController();
+  const { signal } = attempt;
   try {
-    await convertBreaking(client, lock, waitMs);
+    const conversion = lock.convert("EX", { wait: Math.max(1, untilMs - RUNTIME_CLOCK.now()), signal });
+    breakOthers(client, lock, signal).catch((error) => attempt.abort(error));
+    await conversion;
     return lock;
   } catch (error) {
-    await lock[Symbol.asyncDispose]();
+    // Not awaited: the server may be silent.
+    void lock[Symbol.asyncDispose]();
     throw error;
+  } finally {
+    attempt.abort();
   }
 }
 
-/** Converts to EX, and breaks the holders that block it until the conversion succeeds. */
-async function convertBreaking(client: Client, lock: Lock, waitMs: number): Promise<void> {
-  const attempt = new AbortController();
-  let isDone = false;
-  let stopWaiting = () => {};
-  const onDone = () => {
-    isDone = true;
-    stopWaiting();
-  };
-  const conversion = lock.convert("EX", { wait: waitMs, signal: attempt.signal });
-  conversion.then(onDone, onDone);
-  try {
-    for (let lookMs = LOOK_MS_MIN; !isDone; lookMs = Math.min(2 * lookMs, LOOK_MS_MAX)) {
-      const { held } = await client.who(lock.name);
-      const others = held.filter(({ session, request }) => session !== lock.session || request !== lock.id);
-      // Tokens of locks in NL are harmless here: a break skips these locks.
-      for (const token of new Set(others.map(({ token }) => token))) {
-        if (token !== undefined) await breakToken(client, lock.name, token);
-      }
-      if (isDone) break;
-      await new Promise<void>((resolve) => {
-        const timer = setTimeout(resolve, lookMs);
-        stopWaiting = () => {
-          clearTimeout(timer);
-          resolve();
-        };
-      });
+/** Breaks the other holders of the name of a lock, until `signal` aborts. */
+async function breakOthers(client: Client, lock: Lock, signal: AbortSignal): Promise<void> {
+  for (let lookMs = LOOK_MS_MIN; !signal.aborted; lookMs = Math.min(2 * lookMs, LOOK_MS_MAX)) {
+    const { held } = await client.who(lock.name);
+    const others = held.filter(({ session, request }) => session !== lock.session || request !== lock.id);
+    // Tokens of locks in NL are harmless here: a break skips these locks.
+    for (const token of new Set(others.map(({ token }) => token))) {
+      if (token !== undefined && !signal.aborted) await breakToken(client, lock.name, token);
     }
-  } catch (error) {
-    attempt.abort(error);
+    await pause(RUNTIME_CLOCK, lookMs, signal);
   }
-  await conversion;
 }
 
 async function breakToken(client: Client, name: string, token: number): Promise<void> {

@@ -4,6 +4,7 @@ import type { Client } from "../../../client/client.ts";
 import { LockLostError } from "../../../client/errors.ts";
 import type { Lock } from "../../../client/lock.ts";
 import { WebLocks } from "../../../client/web_locks.ts";
+import { openClient, settle, stateOf } from "./scripted_server.ts";
 
 /** A lock that says when it was released, of a client that grants it at once. */
 function scripted(signal: AbortSignal): { readonly locks: WebLocks; readonly happened: string[] } {
@@ -51,3 +52,34 @@ Deno.test("WebLocks.request tells nobody of the end of a callback whose lock was
   for (let turns = 0; turns < 10; turns++) await Promise.resolve();
   equal(happened.join(), "ends,released");
 });
+
+for (const unanswered of ["acquire", "who", "break"]) {
+  Deno.test(`[I-17] a steal ends in time though its ${unanswered} is not answered, and breaks nothing later`, async () => {
+    const { client, server, clock } = await openClient();
+    const stealing = new WebLocks(client, { stealMs: 1_000 }).request("a", { steal: true }, () => {});
+    const outcome = rejects(stealing, { name: "LockTimeoutError" });
+    const held = [7, 8].map((
+      token,
+    ) => ({ session: "s2", request: token, mode: "PR", since: 1, token } as const));
+    let answer = () => server.grant(server.take("acquire"));
+    if (unanswered !== "acquire") {
+      answer();
+      await settle();
+      server.take("convert");
+      const report = { name: "a", held, waiting: [], heldCount: 2, waitingCount: 0, outside: null };
+      answer = () => server.say({ id: server.take("who").id, ok: true, ...report });
+    }
+    if (unanswered === "break") {
+      answer();
+      await settle();
+      answer = () => server.refuse(server.take("break").id, "STALE_TOKEN");
+    }
+    await clock.advance(3_000);
+    equal(await stateOf(stealing), "rejected");
+    await outcome;
+    answer();
+    await settle();
+    const sent = server.received.map(({ op }) => op);
+    deepEqual(sent, unanswered === "acquire" ? ["cancel"] : ["cancel", "release"]);
+  });
+}
