@@ -181,6 +181,7 @@ export class Failover implements SessionEvents {
     } catch (error) {
       search.abort();
       await failover.close();
+      if (error === signal.reason) throw error;
       // Made here, so that its stack has the caller.
       throw error instanceof ConnectionError ? new ConnectionError(error.message, error) : error;
     }

@@ -29,6 +29,7 @@ import { Connection, type ConnectionListener, isSettledFirst, Requests } from ".
 import { ConnectionError, LockError } from "./errors.ts";
 import { Lease } from "./lease.ts";
 import { type Lock, Locks, type LockSession } from "./lock.ts";
+import { isErrorCode } from "./protocol/codes.ts";
 import { SILENT_BEATS_MAX } from "./protocol/limits.ts";
 import type { ClientProfile, HelloAnswer, Push, Resume, ServerMessage } from "./protocol/messages.ts";
 import { PROTOCOL_VERSION } from "./protocol/version.ts";
@@ -474,7 +475,10 @@ async function currentAccessKey(
 ): Promise<string | undefined> {
   // A file that was read without an encoding is a `Buffer`.
   if (typeof accessKey !== "function") return accessKey?.toString().trim();
-  const asked = Promise.resolve(accessKey());
+  const asked = new Promise<string | undefined>((resolve) => resolve(accessKey())).catch((cause) => {
+    // Its code would be taken for the answer of the server.
+    throw isErrorCode(cause?.code) ? new Error(cause.message, { cause }) : cause;
+  });
   if (!await isSettledFirst(asked, signal)) throw signal.reason;
   return (await asked)?.toString().trim();
 }

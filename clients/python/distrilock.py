@@ -1371,7 +1371,10 @@ class _Attempt(threading.Thread):
     def run(self) -> None:
         client = self._session._client
         try:
-            key = client._access_key() if callable(client._access_key) else client._access_key
+            try:
+                key = client._access_key() if callable(client._access_key) else client._access_key
+            except LockError as error:  # Its code would be taken for the answer of the server.
+                raise OSError(str(error)) from error
             if not isinstance(key, (str, type(None))):
                 raise TypeError(f"Cannot use an access_key of type {type(key).__name__}: want a str")
             self.key = key and key.strip()

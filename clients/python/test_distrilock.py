@@ -631,7 +631,8 @@ class ClientTest(unittest.TestCase):
             key.return_value = None
             with distrilock.connect(RELAY, grace=grace, access_key=key) as client:
                 lock = client.acquire("a")
-                key.side_effect = itertools.chain([KeyError("test")], itertools.repeat(None))
+                errors = [KeyError("test"), distrilock.ServerGone("of another client", "SESSION_GONE")]
+                key.side_effect = itertools.chain(errors, itertools.repeat(None))
                 command("cut")
                 client.acquire("b")
                 with refuse_a_thread("distrilock-hello"):

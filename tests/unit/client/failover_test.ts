@@ -7,7 +7,7 @@
 import { deepEqual, equal, match, notEqual, ok, rejects } from "node:assert/strict";
 import { Buffer } from "node:buffer";
 import { connectWith } from "../../../client/connect.ts";
-import { ConnectionError, LockLostError, LockTimeoutError } from "../../../client/errors.ts";
+import { ConnectionError, LockError, LockLostError, LockTimeoutError } from "../../../client/errors.ts";
 import { BACKOFF_MS_MAX } from "../../../client/failover.ts";
 import type { StatusEvent } from "../../../client/watch.ts";
 import { HandClock } from "./hand_clock.ts";
@@ -551,6 +551,28 @@ Deno.test("connect takes an access key that cannot be had for one more failure, 
   await opening;
   equal(asked, 3);
   equal(clock.alarms, 0);
+});
+
+Deno.test("Client keeps its lock when the function for its access key fails with a code of the protocol", async () => {
+  const errors: Error[] = [];
+  const accessKey = () => errors.length > 0 ? Promise.reject(errors.pop()) : "key";
+  const opened = await openClient({ grace: 10_000, accessKey });
+  const lock = await grantedLock(opened, "a");
+  errors.push(new LockError({ code: "SESSION_GONE", message: "of another client" }));
+  opened.server.cut();
+  await opened.clock.advance(1_000);
+  deepEqual([errors, lock.held], [[], true]);
+  ok(opened.network.server.take("hello").resume);
+});
+
+Deno.test("connect rejects with the very reason of its signal, also when that is a ConnectionError", async () => {
+  const controller = new AbortController();
+  const { signal } = controller;
+  const parts = { dial: new ScriptedNetwork().dial, clock: new HandClock(), random: () => 1 };
+  const opening = connectWith("distrilock://one", { signal }, parts);
+  await settle();
+  controller.abort(new ConnectionError("of another client"));
+  await rejects(opening, (error) => error === signal.reason);
 });
 
 Deno.test("connect tries its only server again when a connection is never answered", async () => {
