@@ -37,10 +37,10 @@ export function onAbort(signal: AbortSignal | undefined, run: () => void): () =>
 }
 
 /** Returns a controller that also aborts with the signal. It listens to that until it is aborted itself. */
-export function abortingWith(signal: AbortSignal): AbortController {
+export function abortingWith(signal: AbortSignal | undefined): AbortController {
   const controller = new AbortController();
-  if (signal.aborted) controller.abort(signal.reason);
-  else onAbort(controller.signal, onAbort(signal, () => controller.abort(signal.reason)));
+  if (signal?.aborted) controller.abort(signal.reason);
+  else onAbort(controller.signal, onAbort(signal, () => controller.abort(signal!.reason)));
   return controller;
 }
 

@@ -16,7 +16,7 @@
  *
  * @module
  */
-import { checkWhenRead, onAbort } from "./abort.ts";
+import { abortingWith, checkWhenRead, onAbort } from "./abort.ts";
 import type { Client } from "./client.ts";
 import { IDLE_CLOCK, RUNTIME_CLOCK } from "./clock.ts";
 import { isSettledFirst } from "./connection.ts";
@@ -78,13 +78,11 @@ export async function lead(
   { value: reason, signal, ...options }: LeadOptions,
   body: TermBody,
 ): Promise<void> {
-  const ending = new AbortController();
-  const unlisten = onAbort(signal, () => ending.abort(signal!.reason));
-  if (signal?.aborted) ending.abort(signal.reason);
+  const ending = abortingWith(signal);
   let failure: ConnectionError | null = null;
   const closed = closedSignal(client);
   const end = () => ending.abort(failure = closed.reason);
-  const unlistenClosed = onAbort(closed, end);
+  const unlisten = onAbort(closed, end);
   if (closed.aborted) end();
   try {
     for (;;) {
@@ -96,7 +94,7 @@ export async function lead(
     }
   } finally {
     unlisten();
-    unlistenClosed();
+    ending.abort();
   }
   if (failure !== null) throw failure;
 }

@@ -851,11 +851,17 @@ export class Locks {
   }
 }
 
-/** Starts a timer whose signal aborts when the answer to a request with this `wait` is overdue. */
-function answerTimer(
-  { clock, requests }: LockSession,
-  { id, wait, signal }: ConvertOptions & { readonly id?: number },
-) {
+/**
+ * Waits for the answer to a request that waits at the server. Resolves to undefined when it arrived. Else it
+ * calls `withdraw`, and resolves to why the wait is over; after an abort also to the result of `withdraw`, if
+ * that came in time.
+ */
+async function endOfWait<T>(
+  session: LockSession,
+  { id, answer }: { readonly id?: number; readonly answer: Promise<unknown> },
+  { wait, signal, withdraw }: ConvertOptions & { readonly withdraw?: () => Promise<T> },
+): Promise<{ readonly reason: unknown; readonly withdrawn?: T | undefined } | undefined> {
+  const { clock, requests } = session;
   const overdue = new AbortController();
   let stop = () => {};
   // A try has no time of its own that could be over: it waits for its turn while the server answers others.
@@ -868,33 +874,17 @@ function answerTimer(
     else stop = clock.after(ANSWER_MS / 2, () => look(readCount));
   };
   if (typeof wait === "number" && wait >= 0) stop = clock.after(wait + ANSWER_MS / 2, () => look(-1));
-  return { signal: overdue.signal, stop: () => stop() };
-}
-
-/**
- * Waits for the answer to a request that waits at the server. Resolves to undefined when it arrived. Else it
- * calls `withdraw`, and resolves to why the wait is over; after an abort also to the result of `withdraw`, if
- * that came in time.
- */
-async function endOfWait<T>(
-  session: LockSession,
-  { id, answer }: Asked<unknown>,
-  { wait, signal, withdraw }: ConvertOptions & { readonly withdraw: () => Promise<T> },
-): Promise<{ readonly reason: unknown; readonly withdrawn?: T | undefined } | undefined> {
-  const overdue = answerTimer(session, { id, wait, signal });
-  const isInTime = (promise: Promise<unknown>, signal: AbortSignal | undefined) =>
-    keepingAlive(session.clock, isSettledFirst(promise, signal, overdue.signal));
   try {
-    if (await isInTime(answer, signal)) return undefined;
-    const withdrawn = withdraw();
+    if (await keepingAlive(clock, isSettledFirst(answer, signal, overdue.signal))) return undefined;
+    const withdrawn = withdraw?.();
     if (signal?.aborted) {
-      if (!session.isConnected) return { reason: signal.reason };
-      const silence = answerTimer(session, { wait: 0 });
-      const isConfirmed = await isInTime(withdrawn, silence.signal).finally(silence.stop);
+      // The cancel is awaited like a try, but no longer than the request would have been.
+      const isConfirmed = withdrawn && session.isConnected &&
+        !await endOfWait(session, { answer: withdrawn }, { wait: 0, signal: overdue.signal });
       return { reason: signal.reason, withdrawn: isConfirmed ? await withdrawn : undefined };
     }
   } finally {
-    overdue.stop();
+    stop();
   }
   // Made here, and not by the timer, so that its stack has the caller.
   const { code, message: why } = session.refusal?.code === "UNAUTHENTICATED"
