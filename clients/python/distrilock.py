@@ -72,6 +72,8 @@ Done = Callable[[Message, float], None]
 class LockError(Exception):
     """A request was refused: look at the class or at `code` (docs/protocol.md, section 6)."""
 
+    _is_interrupt = False  # A signal handler raised it into a wait: it says nothing about that request.
+
     def __init__(self, message: str, code: str = "INTERNAL", **details: Any) -> None:
         super().__init__(message)
         self.code = code
@@ -275,7 +277,9 @@ class Client:
         with contextlib.ExitStack() as stack:
             try:
                 lock = stack.enter_context(self.lock(name, **options))
-            except LockDone:
+            except LockDone as error:
+                if error._is_interrupt:
+                    raise
                 return False
             _finished("once", work(lock))
             lock.set_done()
@@ -326,7 +330,7 @@ class Client:
             try:
                 session = self._session(gives_up)
             except LockError as error:
-                if wait and _now() >= until:
+                if wait and _now() >= until and not error._is_interrupt:
                     raise LockTimeout(str(error), "TIMEOUT") from error
                 raise
             left = None if wait is None else max(until - _now(), 0)
@@ -338,13 +342,15 @@ class Client:
                 taken[-1]._confirm(until)
                 return taken[-1]
             except LockBusy as error:
-                if wait:
+                if wait and not error._is_interrupt:
                     raise LockTimeout(str(error), "TIMEOUT", blockedBy=error.blocked_by) from error
                 raise
             except LockError as error:
+                if error._is_interrupt:
+                    raise
                 # A wait goes on that an outage has ended: the store may be away for longer than its session lived.
                 if has_moved and error.code == "STORE_UNAVAILABLE" and not taken and _now() < until:
-                    time.sleep(max(0, min(_backoff(failures), until - _now())))
+                    _Latch().wait(max(0, min(_backoff(failures), until - _now())))
                     failures += 1
                     continue
                 # Decided by the end of its session, or of its server: the next one is asked. Or it ended while
@@ -364,7 +370,7 @@ class Client:
                     taken.clear()
                 has_moved |= not is_unknown
             # All clients of a server that went away would come at once.
-            time.sleep(_backoff(0))
+            _Latch().wait(_backoff(0))
 
     def _current(self) -> Optional[_Session]:
         """Returns the session for new requests. Those that drain live on for their locks."""
@@ -532,7 +538,7 @@ class Lock:
             self._is_releasing = True
             try:
                 # When it is gone, that is what was wanted. Whether it was lost before is told by a push.
-                with contextlib.suppress(LockLost, ServerGone):
+                with _ignoring(LockLost, ServerGone):
                     request = _Request("release", {"lock": self._id}, self._released)
                     self._session.send(request)
                     if _may_wait():
@@ -588,9 +594,9 @@ class Lock:
             try:
                 return ask()
             except LockError as error:
-                if error.code != "STORE_UNAVAILABLE" or _now() >= until:
+                if error._is_interrupt or error.code != "STORE_UNAVAILABLE" or _now() >= until:
                     raise
-                time.sleep(0.5)
+                _Latch().wait(0.5)
                 if not self.held:
                     raise
 
@@ -719,6 +725,9 @@ class _Latch:
         try:
             if not self.is_open:
                 waiting.acquire(timeout=timeout)
+        except LockError as error:
+            error._is_interrupt = True
+            raise
         finally:
             self._waiting.discard(waiting)
         _end_daemon()
@@ -941,7 +950,7 @@ class _Session:
             return  # The session ends when the server has hung up.
         try:
             if self._bye is not None:
-                with contextlib.suppress(LockError):  # The connection ends anyway.
+                with _ignoring(LockError):  # The connection ends anyway.
                     self._bye.result(self.patience())
         finally:
             self.run(functools.partial(self.finish, _gone("the client was closed")))
@@ -1452,6 +1461,16 @@ def _backoff(attempt: int) -> float:
 
 def _error(body: Message) -> LockError:
     return _CLASSES.get(body["code"], LockError)(**body)
+
+
+@contextlib.contextmanager
+def _ignoring(*refusals: Type[LockError]) -> Iterator[None]:
+    """Suppresses errors of these classes, but none that a signal handler raised."""
+    try:
+        yield
+    except refusals as error:
+        if error._is_interrupt:
+            raise
 
 
 def _gone(why: str) -> ServerGone:

@@ -1015,6 +1015,38 @@ class ClockTest(unittest.TestCase):
                     client.acquire("b")
                 self.assertEqual(refusal.exception.code, "STORE_UNAVAILABLE")
 
+    def test_error_of_a_signal_handler_is_not_taken_for_the_answer(self) -> None:
+        calls: List[Tuple[str, Callable[[distrilock.Client], object]]] = [
+            ("acquire", lambda client: client.once("a", id, every=60, wait=PATIENCE)),
+            ("set", lambda client: client.acquire("a", every=60).set_done()),
+            ("release", lambda client: client.acquire("a").release()),
+            ("bye", lambda client: client.close()),
+        ]
+        codes = ("NOT_HELD", "BUSY", "DONE", "DRAINING", "STORE_UNAVAILABLE", "SESSION_GONE")
+
+        def handle(_: int, frame: Any) -> None:
+            places.append((frame, frame.f_lasti))
+            # At one place twice: the call waits.
+            if frame.f_code.co_name == "wait" and places.count(places[-1]) == 2 and not raised.is_set():
+                raised.set()
+                raise error
+
+        def interrupt() -> None:
+            while not raised.wait(0.01):
+                signal.pthread_kill(main, signal.SIGUSR1)
+
+        main = threading.get_ident()
+        self.addCleanup(signal.signal, signal.SIGUSR1, signal.signal(signal.SIGUSR1, handle))
+        for (op, call), code in itertools.product(calls, codes):
+            error = distrilock._CLASSES.get(code, distrilock.LockError)("of another lock", code)
+            places: List[object] = []
+            raised = threading.Event()
+            with self.subTest(op=op, code=code), FakeServer({}) as server:
+                server.before[op] = interrupt
+                with distrilock.connect(server.url) as client, self.assertRaises(type(error)) as caught:
+                    call(client)
+                self.assertIs(caught.exception, error)
+
     def test_conversion_that_is_done_after_its_time_changes_mode_and_token(self) -> None:
         is_over = threading.Event()
         with FakeServer({}) as server, distrilock.connect(server.url) as client:
