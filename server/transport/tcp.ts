@@ -256,8 +256,8 @@ class TcpConnection extends Connection implements Wire {
     const message = `Cannot answer HTTP on the port of TCP clients: ${where}`;
     this.#connections.cameToWrongPort("tcp", { peer: this.peer, speaks });
     this.#connections.turn(() => {
-      // `send` adds a line end, which the answer has already.
-      this.send(speaks === "TLS" ? TLS_REFUSAL : String(wrongPortAnswer(first, message)).trimEnd());
+      // Not by `send`, which adds a line end.
+      this.#written += speaks === "TLS" ? TLS_REFUSAL : wrongPortAnswer(first, message);
       this.close();
     });
   }

@@ -163,7 +163,7 @@ testDutch(
     ] as const;
     for (const [port, name] of asked) {
       const { text } = await rawHttp(port, [`GET /getLock/${name} HTTP/1.1`, "Host: localhost"]);
-      match(text, /^HTTP\/1.1 400 Cannot .*\r\nContent-Length: 5\r\n\r\nfalse/s);
+      match(text, /^HTTP\/1.1 400 Cannot .*\r\nContent-Length: 5\r\n\r\nfalse$/s);
     }
   },
 );
