@@ -23,6 +23,7 @@ import atexit
 import collections
 import contextlib
 import copy
+import errno
 import functools
 import getpass
 import inspect
@@ -39,6 +40,7 @@ import ssl
 import sys
 import threading
 import time
+import traceback
 import warnings
 import weakref
 from typing import (
@@ -71,8 +73,6 @@ Done = Callable[[Message, float], None]
 
 class LockError(Exception):
     """A request was refused: look at the class or at `code` (docs/protocol.md, section 6)."""
-
-    _is_interrupt = False  # A signal handler raised it into a wait: it says nothing about that request.
 
     def __init__(self, message: str, code: str = "INTERNAL", **details: Any) -> None:
         super().__init__(message)
@@ -276,9 +276,9 @@ class Client:
             raise TypeError("once() wants every=…")
         with contextlib.ExitStack() as stack:
             try:
-                lock = stack.enter_context(self.lock(name, **options))
+                lock = stack.enter_context(_Block(self._hold, (name,), options))
             except LockDone as error:
-                if error._is_interrupt:
+                if _is_interrupt(error):
                     raise
                 return False
             _finished("once", work(lock))
@@ -330,7 +330,7 @@ class Client:
             try:
                 session = self._session(gives_up)
             except LockError as error:
-                if wait and _now() >= until and not error._is_interrupt:
+                if wait and _now() >= until and not _is_interrupt(error):
                     raise LockTimeout(str(error), "TIMEOUT") from error
                 raise
             left = None if wait is None else max(until - _now(), 0)
@@ -342,15 +342,15 @@ class Client:
                 taken[-1]._confirm(until)
                 return taken[-1]
             except LockBusy as error:
-                if wait and not error._is_interrupt:
+                if wait and not _is_interrupt(error):
                     raise LockTimeout(str(error), "TIMEOUT", blockedBy=error.blocked_by) from error
                 raise
             except LockError as error:
-                if error._is_interrupt:
+                if _is_interrupt(error):
                     raise
                 # A wait goes on that an outage has ended: the store may be away for longer than its session lived.
                 if has_moved and error.code == "STORE_UNAVAILABLE" and not taken and _now() < until:
-                    _Latch().wait(max(0, min(_backoff(failures), until - _now())))
+                    time.sleep(max(0, min(_backoff(failures), until - _now())))
                     failures += 1
                     continue
                 # Decided by the end of its session, or of its server: the next one is asked. Or it ended while
@@ -370,7 +370,7 @@ class Client:
                     taken.clear()
                 has_moved |= not is_unknown
             # All clients of a server that went away would come at once.
-            _Latch().wait(_backoff(0))
+            time.sleep(_backoff(0))
 
     def _current(self) -> Optional[_Session]:
         """Returns the session for new requests. Those that drain live on for their locks."""
@@ -594,9 +594,9 @@ class Lock:
             try:
                 return ask()
             except LockError as error:
-                if error._is_interrupt or error.code != "STORE_UNAVAILABLE" or _now() >= until:
+                if error.code != "STORE_UNAVAILABLE" or _now() >= until or _is_interrupt(error):
                     raise
-                _Latch().wait(0.5)
+                time.sleep(0.5)
                 if not self.held:
                     raise
 
@@ -725,9 +725,6 @@ class _Latch:
         try:
             if not self.is_open:
                 waiting.acquire(timeout=timeout)
-        except LockError as error:
-            error._is_interrupt = True
-            raise
         finally:
             self._waiting.discard(waiting)
         _end_daemon()
@@ -954,9 +951,8 @@ class _Session:
                     self._bye.result(self.patience())
         finally:
             self.run(functools.partial(self.finish, _gone("the client was closed")))
-            if _may_wait():
-                with contextlib.suppress(RuntimeError):  # It has not started yet.
-                    self._thread.join(ANSWER_SECONDS)
+            if _may_wait() and self._thread.is_alive():  # It may not have started yet.
+                self._thread.join(ANSWER_SECONDS)
 
     def finish(self, error: LockError, by_time: bool = True) -> None:
         """Ends the session here: loses all locks, refuses all requests, and has the thread end."""
@@ -1351,8 +1347,11 @@ class _Session:
         self._run_calls()
 
     def _wake(self) -> None:
-        with contextlib.suppress(OSError):  # It is awake, or has ended.
+        try:
             self._button.send(b"!")
+        except OSError as error:  # It is awake, or has ended.
+            if error.errno in (None, errno.ETIMEDOUT):  # not of this socket, but of a signal handler
+                raise
 
     def _close_sockets(self) -> None:
         for one in (self._socket, self._bell, self._button):
@@ -1463,13 +1462,22 @@ def _error(body: Message) -> LockError:
     return _CLASSES.get(body["code"], LockError)(**body)
 
 
+def _is_interrupt(error: LockError) -> bool:
+    """
+    Tells whether a signal handler raised an error, as by `lock.check()`: it says nothing about the call that
+    it ends. Only such an error has come through code of the program.
+    """
+    modules = {frame.f_globals.get("__name__") for frame, _ in traceback.walk_tb(error.__traceback__)}
+    return not modules <= {__name__, "contextlib"}
+
+
 @contextlib.contextmanager
 def _ignoring(*refusals: Type[LockError]) -> Iterator[None]:
     """Suppresses errors of these classes, but none that a signal handler raised."""
     try:
         yield
     except refusals as error:
-        if error._is_interrupt:
+        if _is_interrupt(error):
             raise
 
 

@@ -252,14 +252,20 @@ class ClientTest(unittest.TestCase):
         self.assertTrue(is_free(self.other, "a"))
 
     def test_interrupt_at_any_line_leaves_the_client_usable_and_no_lock_behind(self) -> None:
+        # Besides Ctrl-C, what handlers of SIGALRM raise: the client catches such errors of its own.
+        for make in (KeyboardInterrupt, TimeoutError, lambda: distrilock.LockLost("of another", "NOT_HELD")):
+            with self.subTest(error=make()):
+                self.interrupt_each_line(make)
+
+    def interrupt_each_line(self, make: Callable[[], BaseException]) -> None:
         for line in itertools.count():
-            lines = itertools.count()
+            lines, error = itertools.count(), make()
 
             def trace(frame: types.FrameType, event: str, _: object) -> Any:
                 if frame.f_code.co_filename != distrilock.__file__:
                     return None
                 if event == "line" and next(lines) == line:
-                    raise KeyboardInterrupt  # which also ends the tracing
+                    raise error  # which also ends the tracing
                 return trace
 
             try:
@@ -267,11 +273,13 @@ class ClientTest(unittest.TestCase):
                 with self.client.lock("a"):
                     pass
                 break
-            except KeyboardInterrupt:
+            except type(error) as caught:
+                self.assertIs(caught, error)
                 with self.other.lock("a", wait=PATIENCE):
                     pass
             finally:
                 sys.settrace(None)
+        self.assertIsNone(error.__traceback__, "it was swallowed")
         self.assertGreater(line, 0)
 
     def test_child_of_a_signal_handler_that_interrupted_a_wait_waits_too(self) -> None:
@@ -431,14 +439,12 @@ class ClientTest(unittest.TestCase):
     def test_set_done_tries_again_when_the_store_does_not_answer_at_first(self) -> None:
         faults = [distrilock.LockError("etcd does not answer", "STORE_UNAVAILABLE")]
         with self.client.lock("weekly", every=3_600) as lock:
-            really = lock._session.ask
+            really = lock._session.send
 
-            def ask(*words: Any) -> Any:
-                if faults:
-                    raise faults.pop()
-                return really(*words)
+            def send(request: Any) -> Any:
+                return request.settle({}, faults.pop()) if faults else really(request)
 
-            with mock.patch.object(lock._session, "ask", ask):
+            with mock.patch.object(lock._session, "send", send):
                 lock.set_done()
         self.assertFalse(self.other.once("weekly", self.fail, every=3_600))
 
@@ -1024,23 +1030,22 @@ class ClockTest(unittest.TestCase):
         ]
         codes = ("NOT_HELD", "BUSY", "DONE", "DRAINING", "STORE_UNAVAILABLE", "SESSION_GONE")
 
-        def handle(_: int, frame: Any) -> None:
-            places.append((frame, frame.f_lasti))
-            # At one place twice: the call waits.
-            if frame.f_code.co_name == "wait" and places.count(places[-1]) == 2 and not raised.is_set():
-                raised.set()
-                raise error
+        def handle(*_: object) -> None:
+            if pending:
+                raise pending.pop()
 
         def interrupt() -> None:
-            while not raised.wait(0.01):
+            # Again: a signal that comes just before a wait begins does not end it.
+            mine = pending
+            while mine:
                 signal.pthread_kill(main, signal.SIGUSR1)
+                time.sleep(0.01)
 
         main = threading.get_ident()
         self.addCleanup(signal.signal, signal.SIGUSR1, signal.signal(signal.SIGUSR1, handle))
         for (op, call), code in itertools.product(calls, codes):
             error = distrilock._CLASSES.get(code, distrilock.LockError)("of another lock", code)
-            places: List[object] = []
-            raised = threading.Event()
+            pending = [error]
             with self.subTest(op=op, code=code), FakeServer({}) as server:
                 server.before[op] = interrupt
                 with distrilock.connect(server.url) as client, self.assertRaises(type(error)) as caught:
