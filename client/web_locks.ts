@@ -18,6 +18,7 @@
  *
  * @module
  */
+import { onAbort } from "./abort.ts";
 import { type Client, type NamedParty, runHolding } from "./client.ts";
 import { RUNTIME_CLOCK } from "./clock.ts";
 import { LockError } from "./errors.ts";
@@ -136,6 +137,11 @@ export class WebLocks {
   readonly #client: Client;
   readonly #prefix: string;
   readonly #stealMs: number;
+  /**
+   * The requests that wait for a steal to end, by lock name. It takes several round trips: a request that was
+   * sent meanwhile could pass it, and be broken by it.
+   */
+  readonly #behindSteal = new Map<string, Set<(failure?: unknown) => void>>();
 
   /** @throws {TypeError} for a prefix with which no lock name can begin. */
   constructor(client: Client, { prefix = "", stealMs = STEAL_MS }: WebLocksOptions = {}) {
@@ -172,7 +178,7 @@ export class WebLocks {
   ): Promise<Awaited<T>>;
   async request<T>(...args: readonly unknown[]): Promise<Awaited<T>> {
     const request = readRequest<(lock: WebLock | null) => T>(args);
-    const lock = await this.#acquire(request);
+    const lock = await this.#acquire(request, this.#stealMs);
     if (lock === null) return await request.callback(null);
     // An abort that came after the grant, but before the callback was called, still counts.
     if (request.signal?.aborted) {
@@ -209,15 +215,48 @@ export class WebLocks {
     return [{ name: textOf(rest) ?? rest, mode: shown, clientId: party.session, lockName, party }];
   }
 
-  #acquire({ name, mode, ifAvailable, steal, signal, more }: WebLockRequest<unknown>): Promise<Lock | null> {
+  #acquire(request: WebLockRequest<unknown>, stealMs: number): Promise<Lock | null> {
+    const { name, mode, ifAvailable, steal, signal, more } = request;
     const lockName = this.#prefix + lockNameOf(name);
     const fault = lockNameFault(lockName);
     if (fault !== undefined) throw notSupported(lockName, fault);
-    if (steal) return stealLock(this.#client, lockName, this.#stealMs, more);
+    const queue = this.#behindSteal.get(lockName);
+    if (queue && !signal?.aborted) {
+      if (ifAvailable) return Promise.resolve(null);
+      const untilMs = RUNTIME_CLOCK.now() + stealMs;
+      return new Promise((resolve, reject) => {
+        const resume = (failure?: unknown) => {
+          queue.delete(resume);
+          stopListening();
+          const leftMs = msUntil(untilMs);
+          if (steal && failure && leftMs === 0) reject(failure);
+          else resolve(this.#acquire(request, leftMs));
+        };
+        const stopListening = onAbort(signal, resume);
+        queue.add(resume);
+      });
+    }
+    if (steal) return this.#holdBackOthers(lockName, stealLock(this.#client, lockName, stealMs, more));
     const options = { mode: MODES[mode], ...more };
     if (ifAvailable) return this.#client.tryAcquire(lockName, options);
     return this.#client.acquire(lockName, { ...options, signal });
   }
+
+  /** Holds back later requests for a name until its steal has ended, and returns that steal. */
+  #holdBackOthers(lockName: string, stealing: Promise<Lock>): Promise<Lock> {
+    const queue = new Set<(failure?: unknown) => void>();
+    this.#behindSteal.set(lockName, queue);
+    const end = (failure?: unknown) => {
+      this.#behindSteal.delete(lockName);
+      for (const resume of queue) resume(failure);
+    };
+    stealing.then(() => end(), end);
+    return stealing;
+  }
+}
+
+function msUntil(untilMs: number): number {
+  return Math.max(0, Math.round(untilMs - RUNTIME_CLOCK.now()));
 }
 
 /**
@@ -330,7 +369,7 @@ async function stealLock(client: Client, name: string, waitMs: number, more: Mor
   const attempt = new AbortController();
   const { signal } = attempt;
   try {
-    const conversion = lock.convert("EX", { wait: Math.max(1, untilMs - RUNTIME_CLOCK.now()), signal });
+    const conversion = lock.convert("EX", { wait: Math.max(1, msUntil(untilMs)), signal });
     breakOthers(client, lock, signal).catch((error) => attempt.abort(error));
     await conversion;
     return lock;

@@ -146,6 +146,20 @@ const STEAL_CASES: readonly LockCase[] = [
     },
   })),
   {
+    title: "steal: requests that are made after it come after it",
+    async run(locks, name) {
+      const order: string[] = [];
+      const { signal } = new AbortController();
+      await Promise.all([
+        locks.request(name, { steal: true }, () => order.push("thief")),
+        locks.request(name, { ifAvailable: true }, (lock: Granted | null) => equal(lock, null)),
+        locks.request(name, { signal }, () => order.push("first")),
+        locks.request(name, () => order.push("second")),
+      ]);
+      deepEqual(order, ["thief", "first", "second"]);
+    },
+  },
+  {
     title: "steal: the last one wins",
     async run(locks, name) {
       const holder = await hold(locks, name);

@@ -83,3 +83,23 @@ for (const unanswered of ["acquire", "who", "break"]) {
     deepEqual(sent, unanswered === "acquire" ? ["cancel"] : ["cancel", "release"]);
   });
 }
+
+Deno.test("[P-86] requests behind a steal are sent when it has ended, unless aborted or out of time", async () => {
+  const { client, server, clock } = await openClient();
+  const locks = new WebLocks(client, { stealMs: 0 });
+  const steal = () => rejects(locks.request("a", { steal: true }, () => {}), { code: "UNREACHABLE" });
+  const thieves = [steal(), steal()];
+  const controller = new AbortController();
+  const aborted = locks.request("a", { signal: controller.signal }, () => {});
+  const last = rejects(locks.request("a", { mode: "shared" }, () => {}), { code: "DENIED" });
+  server.take("acquire");
+  deepEqual(server.received, []);
+  controller.abort("enough");
+  await rejects(aborted, (reason) => reason === "enough");
+  await clock.advance(2_000);
+  server.take("cancel");
+  const { id, mode } = server.take("acquire");
+  deepEqual([mode, server.received], ["PR", []]);
+  server.refuse(id, "DENIED");
+  await Promise.all([...thieves, last]);
+});
