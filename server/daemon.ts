@@ -53,6 +53,7 @@ import { Administration } from "./session/administration.ts";
 import { type Observer, observers, Sessions } from "./session/sessions.ts";
 import { ENDED } from "./store/directory/journal.ts";
 import { PRIVATE_DIRECTORY } from "./store/directory/lock_files.ts";
+import { DirectFiles } from "./store/directory/nfs/direct_files.ts";
 import { clientLimits, lookAtNfs, openStore } from "./store/directory/open_store.ts";
 import { secretOf } from "./store/directory/saved_sessions.ts";
 import type { EtcdStoreOptions } from "./store/etcd/etcd_store.ts";
@@ -161,7 +162,7 @@ export class Daemon {
       apiKey: config.apiKey,
       newWord: () => randomText(WORD_BYTES),
       keySecret: store.savesSessions
-        ? secretOf(opened.libc, config.directory)
+        ? secretOf(store.guarantee === "nfs" ? new DirectFiles(opened.libc) : opened.libc, config.directory)
         : crypto.getRandomValues(new Uint8Array(KEY_SECRET_BYTES)),
     });
     this.#ports = new Ports({

@@ -20,7 +20,7 @@ import { CLOCK_START_MS, ledgerClockMs } from "../store/directory/ledger.ts";
 import { PRIVATE_DIRECTORY } from "../store/directory/lock_files.ts";
 import { type Mount, mountOf, nfsFacts } from "../store/directory/nfs/mount.ts";
 import { type Finding, findings, sentence } from "./finding.ts";
-import type { DirectCalls } from "../store/directory/nfs/direct_files.ts";
+import { type DirectCalls, DirectFiles } from "../store/directory/nfs/direct_files.ts";
 import { judgeNfs, tryNfs } from "./nfs.ts";
 
 /** The calls of an examination. */
@@ -111,13 +111,16 @@ export function examineDirectory(options: ExaminationOptions): Finding[] {
     const tried = isUnfit ? [] : tryDirectory(calls, trialPath, rival);
     // Advice on its files is for the owner that it has now, and would undo that on the directory.
     const isClosed = tried.some(({ check, verdict }) => check === "writing" && verdict === "fail");
+    // On NFS a plain open would leave this host a delegation of a file that others need.
+    const files = facts ? new DirectFiles(calls) : calls;
+    const open = (path: string) => facts ? calls.openDirect(path, "existing") : calls.open(path, "existing");
     return [
       ...judgeKernel(calls, fd),
       ...onNfs,
       ...tried,
-      ...isUnfit || isClosed ? [] : tryOwners(calls, directory),
+      ...isUnfit || isClosed ? [] : tryOwners(calls, directory, open),
       judgeDescriptors(descriptorLimit(calls).hard, limits),
-      judgeClock(wallMs, ledgerClockMs(calls, `${directory}/${PRIVATE_DIRECTORY}/ledger`)),
+      judgeClock(wallMs, ledgerClockMs(files, `${directory}/${PRIVATE_DIRECTORY}/ledger`)),
     ];
   } finally {
     calls.close(fd);
@@ -466,16 +469,17 @@ const NEEDED = ["./", ...["ledger", "roster", "secret", ""].map((name) => `${PRI
  * Checks the owners of the directory and the files in it, and tries to open them. Root can open all files, so
  * for root it checks whether the owner of the directory could, or the group for which root has made it.
  */
-function tryOwners(calls: ExaminationCalls, directory: string): Finding[] {
+function tryOwners(calls: ExaminationCalls, directory: string, open: (path: string) => number): Finding[] {
   const own = Deno.statSync(directory);
   const lockFiles = calls.list(directory).take(FILES_MAX).filter((name) => name.endsWith(".lck"));
   const paths = [...NEEDED, `${PRIVATE_DIRECTORY}/${ENDED}`, ...journalsIn(directory), ...lockFiles];
   const [status, irregular] = [emptyStatus(), new Array<string>()];
   const closed = paths.filter((path) => {
-    const fd = calls.open(`${directory}/${path}`, "existing");
+    const fd = open(`${directory}/${path}`);
+    // EINVAL: a FIFO cannot be opened directly.
     const isNoFile = fd >= 0
       ? calls.status(fd, status) >= 0 && !status.regular
-      : -fd === ERRNO.EISDIR || -fd === ERRNO.ELOOP;
+      : -fd === ERRNO.EISDIR || -fd === ERRNO.ELOOP || -fd === ERRNO.EINVAL;
     if (isNoFile && path.endsWith(".lck")) irregular.push(path);
     if (fd >= 0) calls.close(fd);
     else if (-fd !== ERRNO.EISDIR) return errnoClass(-fd) === "permission" && -fd !== ERRNO.EROFS;

@@ -43,15 +43,11 @@ const COPIED_EVERY_MS = 1;
  */
 export function secretOf(calls: FileCalls, directory: string): Uint8Array {
   const path = `${directory}/${PRIVATE_DIRECTORY}/secret`;
-  const known = readSecret(path);
+  const known = readSecret(calls, path);
   if (known) return known;
   const scratch = `${path}-${crypto.randomUUID()}`;
   const secret = crypto.getRandomValues(new Uint8Array(SECRET_BYTES));
-  const checked = (result: number) => {
-    if (result >= 0) return result;
-    const code = errnoName(-result);
-    throw Object.assign(new Error(`Cannot write ${path}: ${code}`), { code });
-  };
+  const checked = (result: number) => orThrow(result, `write ${path}`);
   const fd = checked(calls.open(scratch, "open-or-create"));
   try {
     for (let at = 0; at < SECRET_BYTES;) at += checked(calls.write(fd, secret.subarray(at), at));
@@ -67,19 +63,30 @@ export function secretOf(calls: FileCalls, directory: string): Uint8Array {
     calls.close(fd);
     calls.unlink(scratch);
   }
-  return readSecret(path) ?? secret;
+  return readSecret(calls, path) ?? secret;
 }
 
-function readSecret(path: string): Uint8Array | undefined {
+function readSecret(calls: FileCalls, path: string): Uint8Array | undefined {
   try {
     const { isFile, size } = Deno.lstatSync(path);
-    if (isFile && size === SECRET_BYTES) return Deno.readFileSync(path);
     // With a part of it keys could be guessed. A link could lead root to any file.
-    Deno.removeSync(path);
+    if (!isFile || size !== SECRET_BYTES) return void Deno.removeSync(path);
   } catch (error) {
     if (!(error instanceof Deno.errors.NotFound)) throw error;
+    return undefined;
   }
-  return undefined;
+  const fd = orThrow(calls.open(path, "existing"), `read ${path}`);
+  const secret = new Uint8Array(SECRET_BYTES);
+  const count = calls.read(fd, secret, 0);
+  calls.close(fd);
+  return orThrow(count, `read ${path}`) === SECRET_BYTES ? secret : undefined;
+}
+
+/** Returns the result of a file call, or throws its error. */
+function orThrow(result: number, action: string): number {
+  if (result >= 0) return result;
+  const code = errnoName(-result);
+  throw Object.assign(new Error(`Cannot ${action}: ${code}`), { code });
 }
 
 /** A session of this daemon. */

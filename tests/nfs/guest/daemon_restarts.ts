@@ -6,7 +6,7 @@
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { connect } from "../../../client/mod.ts";
 import type { DaemonProcess } from "../../support/daemon.ts";
-import { exportedDirectory, type Host, soon, startOn } from "./stage.ts";
+import { exportedDirectory, type Host, mountOf, run, soon, startOn } from "./stage.ts";
 
 /** Starts a daemon at the ports of one that has ended. */
 function restartOn(
@@ -17,6 +17,30 @@ function restartOn(
   const ports = [`--address=127.0.0.1:${tcpPort}`, `--http-address=127.0.0.1:${httpPort}`];
   return startOn(host, directory, ports);
 }
+
+/** Lists the files that the server has delegated to any host. */
+function delegatedFiles(): string[] {
+  const clients = "/proc/fs/nfsd/clients";
+  const states = [...Deno.readDirSync(clients)].map(({ name }) =>
+    Deno.readTextFileSync(`${clients}/${name}/states`)
+  );
+  return [...states.join("").matchAll(/type: deleg.*filename: ".*\/(.*)"/g)].map(([, file]) => file!);
+}
+
+Deno.test("a daemon leaves its host no delegation, for whose recall others would wait when it is cut off", async () => {
+  const directory = exportedDirectory();
+  const exported = `${Deno.env.get("NFS_SRV")}${directory}`;
+  await run("touch", `${exported}/idle.lck`, `${exported}/other`);
+  await run("cat", `${mountOf("a")}${directory}/other`);
+  deepEqual(delegatedFiles(), ["other"], "this server does delegate");
+  // The first makes the files of the directory, the second finds them.
+  for (const host of ["a", "b"] as const) {
+    await using daemon = await startOn(host, directory);
+    await using client = await connect(daemon.url, { grace: 30_000 });
+    await client.acquire("job");
+    deepEqual(delegatedFiles(), ["other"]);
+  }
+});
 
 Deno.test("[I-1] [I-6] [I-18] locks and waits go on when their daemon is restarted, and when a daemon on another host continues them", async () => {
   const directory = exportedDirectory();

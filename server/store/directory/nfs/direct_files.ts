@@ -5,6 +5,9 @@
  * closed. (Measured on Linux 6.1; the kernel marks the lock as lost, `NFS_LOCK_LOST` in
  * `fs/nfs/nfs4state.c`.) Neither a lock call nor a cached read shows that.
  *
+ * A direct open also asks for no delegation (RFC 8881 section 10.4). While the server recalls one from a host
+ * that is cut off, other hosts cannot open the file. So every file that hosts share is opened directly.
+ *
  * Names are not coherent between hosts: an unlinked file may still be opened elsewhere. So no lock file is
  * ever unlinked, and all are opened with the flag that creates a missing one.
  *
