@@ -6,7 +6,7 @@
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { connect } from "../../../client/mod.ts";
 import type { DaemonProcess } from "../../support/daemon.ts";
-import { exportedDirectory, type Host, mountOf, run, soon, startOn } from "./stage.ts";
+import { exportedDirectory, type Host, mountOf, program, run, soon, startOn } from "./stage.ts";
 
 /** Starts a daemon at the ports of one that has ended. */
 function restartOn(
@@ -31,7 +31,8 @@ Deno.test("a daemon leaves its host no delegation, for whose recall others would
   const directory = exportedDirectory();
   const exported = `${Deno.env.get("NFS_SRV")}${directory}`;
   await run("touch", `${exported}/idle.lck`, `${exported}/other`);
-  await run("cat", `${mountOf("a")}${directory}/other`);
+  // Kept open, or the host would return its delegation after a while.
+  using _other = await Deno.open(`${mountOf("a")}${directory}/other`);
   deepEqual(delegatedFiles(), ["other"], "this server does delegate");
   // The first makes the files of the directory, the second finds them.
   for (const host of ["a", "b"] as const) {
@@ -40,6 +41,9 @@ Deno.test("a daemon leaves its host no delegation, for whose recall others would
     await client.acquire("job");
     deepEqual(delegatedFiles(), ["other"]);
   }
+  const { code, text } = await program("host-b", "doctor", "--directory", mountOf("b") + directory);
+  equal(code, 0, text);
+  deepEqual(delegatedFiles(), ["other"]);
 });
 
 Deno.test("[I-1] [I-6] [I-18] locks and waits go on when their daemon is restarted, and when a daemon on another host continues them", async () => {
