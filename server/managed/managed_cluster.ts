@@ -122,6 +122,9 @@ export function memberArguments(cluster: ManagedCluster, { state, members }: Sta
     "initial-cluster": members.map((member) => `${member.name}=${member.peerUrl}`).join(","),
     "initial-cluster-state": state,
     "initial-cluster-token": TOKEN,
+    // The default from etcd 3.5 on. Without it a member that was cut off forces an election when it is back,
+    // and each election renews all leases: while a link flaps, the locks of the dead would stay.
+    "pre-vote": "true",
     // Every lock leaves history, which is never read: 200 bytes, but one client can leave megabytes a second.
     "auto-compaction-mode": "periodic",
     "auto-compaction-retention": "1m",

@@ -41,6 +41,10 @@ Deno.test("memberArguments compact the history, and keep the data below the dire
   deepEqual([rest["--auto-compaction-mode"], rest["--auto-compaction-retention"]], ["periodic", "1m"]);
 });
 
+Deno.test("memberArguments keep a member that was cut off from forcing an election", () => {
+  deepEqual(flags(cluster(0))["--pre-vote"], "true");
+});
+
 Deno.test("memberArguments with certificates ask everybody for theirs, clients and members", () => {
   const tls = { ca: "ca.pem", cert: "cert.pem", key: "key.pem" };
   const secured = flags(cluster(0, { tls }));
