@@ -582,8 +582,13 @@ export class LocalClaims implements Claims {
         return { code: "STORE_UNAVAILABLE", message: `Cannot lock ${file.path}: ${errnoText(-result)}` };
       }
       if (!fresh) return undefined;
+      // No other daemon removes the files of a sole one, so it looks only once in each interval.
+      const hasLooked = this.#isSole &&
+        Math.floor(now / NOTE_INTERVAL_MS) === Math.floor(file.claimedMs / NOTE_INTERVAL_MS);
       file.claimedMs = now;
-      if (this.#calls.links(file.fd) > 0) return undefined;
+      if (hasLooked || this.#calls.links(file.fd) > 0) return undefined;
+      // The new file will not have a mark that was left standing.
+      this.#marks.weaken(file, "NL");
       file.move("NL");
       const refusal = this.#files.reopen(file);
       if (refusal) return refusal;
@@ -744,7 +749,8 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
 
   #tidy(now: number): void {
     this.#ledger.tidy();
-    const lost = this.#ledger.look() ? this.#files.giveUpAll() : this.#files.giveUpDeleted();
+    const { sole } = this.#options;
+    const lost = this.#ledger.look() ? this.#files.giveUpAll() : sole ? [] : this.#files.giveUpDeleted();
     for (const name of lost) this.#host.lose(name, now);
     for (const fileName of this.#unswept.splice(0)) this.sweep(fileName);
     this.#listSome();
@@ -871,7 +877,7 @@ export interface Arbiter extends Claims {
 
 /**
  * The file calls of a daemon that has its directory to itself. There is no other daemon to exclude, so no
- * lock is taken and no link is counted. Files are still written, for the next daemon.
+ * lock is taken. Files are still written, for the next daemon.
  */
 function soleCalls(calls: FileCalls): FileCalls {
   return {
@@ -883,7 +889,7 @@ function soleCalls(calls: FileCalls): FileCalls {
     write: (fd, from, offset) => calls.write(fd, from, offset),
     sync: (fd) => calls.sync(fd),
     status: (fd, into) => calls.status(fd, into),
-    links: () => 1,
+    links: (fd) => calls.links(fd),
     unlink: (path) => calls.unlink(path),
   };
 }

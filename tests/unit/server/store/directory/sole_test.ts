@@ -122,6 +122,23 @@ Deno.test("[P-58] deleting a lock file that is held does nothing to the lock of 
   equal(sole.refusal(2, "EX", { session: "t" }), "BUSY");
 });
 
+for (const idleMs of [NOTE_INTERVAL_MS, 1]) {
+  Deno.test(`[I-2] [I-12] a sole daemon makes the deleted file of a free lock anew, also if that was in use ${idleMs} ms ago`, () => {
+    using bench = new StoreBench();
+    const sole = bench.daemon(SOLE);
+    const first = sole.grant(1, "EX", GRACED);
+    bench.pass(NOTE_INTERVAL_MS - idleMs);
+    sole.release(1, GRACED.session);
+    Deno.removeSync(bench.path("x.lck"));
+    bench.pass(idleMs);
+    ok(sole.grant(2, "EX") > first);
+    sole.release(2);
+    sole.grant(3, "EX", GRACED);
+    sole.kill();
+    ok(waitedOut(waited(bench, bench.daemon(SOLE), 1, "EX"), RETRY_MS_MAX));
+  });
+}
+
 Deno.test("[I-12] the locks of a sole daemon that is killed are kept for the grace of their sessions, by a shared one and by a sole one", () => {
   for (const options of [{}, SOLE]) {
     using bench = new StoreBench();
