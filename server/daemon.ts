@@ -507,6 +507,7 @@ function openStoreFor(
     newId: () => randomText(SESSION_ID_BYTES),
     newSecret: () => randomText(SECRET_BYTES),
     limits,
+    keepMsMax: config.limits.graceMsMax,
     audit: throttledAudit(audit, resources.use(new Throttle())),
     observer: observers(locks, ...onlookers),
   });

@@ -405,7 +405,9 @@ export class HttpLocks {
     if (id === undefined) {
       // The longest there is, since each lock is kept until its own `ttl` is over.
       const graceMs = foundBy === null ? 0 : Infinity;
-      const terms = foundBy ? { graceMs, id: this.#keys.sessionOf(replayKey(caller, foundBy)) } : { graceMs };
+      const terms = foundBy
+        ? { neverRenews: true, id: this.#keys.sessionOf(replayKey(caller, foundBy)) }
+        : { graceMs };
       return this.#newSession({ caller, profile: client ?? profile }, terms);
     }
     if (client !== undefined) {
@@ -510,6 +512,8 @@ export interface HttpSessionParts {
 export interface HttpSessionTerms {
   /** How long it outlives its daemon, in milliseconds, where the store saves sessions. */
   readonly graceMs?: number;
+  /** In place of `graceMs`: the longest, also on NFS. */
+  readonly neverRenews?: boolean;
   /** The session to continue. */
   readonly before?: FormerSession;
   /** The id of a new session; absent: any. */
@@ -563,7 +567,7 @@ export class HttpSession implements SessionListener {
     parts: HttpSessionParts,
     { caller, profile }: HttpClient,
     onLoss: (lock: number | "all") => void = () => {},
-    { graceMs: wishedMs = 0, before, id }: HttpSessionTerms = {},
+    { before, ...saved }: HttpSessionTerms = {},
   ) {
     this.#parts = parts;
     this.#subject = caller.subject;
@@ -576,7 +580,7 @@ export class HttpSession implements SessionListener {
       if (refusal) throw new Refusal(refusal);
       turn(() => {
         const isSaved = sessions.store.savesSessions;
-        const terms = { access: caller, transport: "http", ...(isSaved ? { graceMs: wishedMs, id } : {}) };
+        const terms = { access: caller, transport: "http", ...(isSaved ? saved : {}) };
         this.#session = sessions.open(this, profile, terms);
       });
     }

@@ -194,6 +194,10 @@ export class Sessions {
     return Math.min(wishedMs ?? 0, this.#options.limits.graceMsMax);
   }
 
+  get #keepMsMax(): number {
+    return this.#options.keepMsMax ?? this.#options.limits.graceMsMax;
+  }
+
   /**
    * Returns why an account cannot open a session with that grace now, or undefined. To make room for a grace
    * it ends detached sessions without locks and waits.
@@ -212,10 +216,9 @@ export class Sessions {
 
   /** Returns why no lock with that minimum hold is granted now, or undefined. */
   refusalToKeep(atLeastMs: number, { account }: Access): Fault<"LIMIT"> | undefined {
-    const { graceMsMax } = this.#options.limits;
-    if (atLeastMs > graceMsMax) {
+    if (atLeastMs > this.#keepMsMax) {
       const message =
-        `Cannot keep a name for ${atLeastMs} ms: ${graceMsMax} are the most, which is graceMsMax`;
+        `Cannot keep a name for ${atLeastMs} ms: ${this.#keepMsMax} are the most, which is graceMsMax`;
       return { code: "LIMIT", message };
     }
     const refusal = this.kept.refusal(account);
@@ -226,9 +229,9 @@ export class Sessions {
   open(
     listener: SessionListener,
     client: ClientProfile | undefined,
-    { access, graceMs: wishedMs, transport = "tcp", id: wishedId, isVisit }: OpenOptions,
+    { access, graceMs: wishedMs, transport = "tcp", id: wishedId, isVisit, neverRenews }: OpenOptions,
   ): Session | undefined {
-    const graceMs = this.graceFor(wishedMs);
+    const graceMs = neverRenews ? this.#keepMsMax : this.graceFor(wishedMs);
     // One of HTTP is never detached: its grace is for a restart, and its locks have a share of their own.
     if (this.refusal(transport === "http" ? 0 : graceMs, access.account, isVisit)) return undefined;
     const { newId, newSecret } = this.#options;
@@ -692,6 +695,11 @@ export interface SessionsOptions {
     readonly detachedSessionsMax: number;
     readonly lossesPerSessionMax: number;
   };
+  /**
+   * `graceMsMax` as it was configured, before NFS lowered it for clients that give their locks up sooner. It
+   * limits least holds, and the grace of clients that never renew.
+   */
+  readonly keepMsMax?: number;
   /** Writes the actions of administrators to the audit log. */
   readonly audit: (event: string, fields: LogFields) => void;
   /** Observes the sessions, for metrics and traces. */
@@ -706,6 +714,8 @@ export interface OpenOptions {
   readonly access: Access;
   /** The requested grace, in milliseconds. */
   readonly graceMs?: number | undefined;
+  /** Whether its client relies on its locks without ever asking, as Terraform: it gets the longest grace. */
+  readonly neverRenews?: boolean | undefined;
   /** The kind of its connection, for people. */
   readonly transport?: string;
   /** Whether its client has come to ask, and is accepted during a drain. */

@@ -115,3 +115,27 @@ Deno.test("[I-6] [I-18] a lock keeps its time when it goes on at a host whose cl
   ok(await lock.verify());
   equal(await minutesLeft(), 30);
 });
+
+Deno.test("[I-18] the lease limits neither a least hold, nor for how long Terraform's lock outlives its daemon", async () => {
+  const directory = exportedDirectory();
+  await using first = await startOn("a", directory);
+  const terraform = async (method: string) => {
+    const url = `http://127.0.0.1:${first.httpPort}/terraform/prod`;
+    const headers = { "content-type": "application/json" };
+    const answer = await fetch(url, { method, headers, body: JSON.stringify({ ID: "one" }) });
+    equal(answer.status, 200, await answer.text());
+  };
+  await terraform("LOCK");
+  const file = `${Deno.env.get("NFS_SRV")}${directory}/terraform%2Fprod.lck`;
+  await soon("the note of the holder", () => Deno.readTextFileSync(file).includes("host-a"));
+  first.kill("SIGTERM");
+  await first[Symbol.asyncDispose]();
+  await using next = await restartOn("a", directory, first);
+  await using client = await connect(next.url, { grace: 600_000 });
+  equal(client.grace, 57_500);
+  const minutesUntil = (wallMs = 0) => Math.round((wallMs - Date.now()) / 60_000);
+  equal(minutesUntil((await client.who("terraform/prod")).outsideHolder?.keptUntil), 60);
+  await terraform("UNLOCK");
+  await client.acquire("terraform/prod", { atLeast: 600_000, wait: 20_000 });
+  equal(minutesUntil((await client.who("terraform/prod")).held[0]?.keptUntil), 10);
+});
