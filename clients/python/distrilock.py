@@ -276,6 +276,7 @@ class Client:
             raise TypeError("once() wants every=…")
         with contextlib.ExitStack() as stack:
             try:
+                # Not by `lock`: the errors of an override would pass for interrupts.
                 lock = stack.enter_context(_Block(self._hold, (name,), options))
             except LockDone as error:
                 if _is_interrupt(error):
