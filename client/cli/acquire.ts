@@ -86,7 +86,7 @@ async function take(
     throw new UsageError(
       `Cannot use --ttl ${
         durationText(ttlMs)
-      }: the daemon keeps a lock without a connection ${most} (its --grace-max)`,
+      }: the daemon keeps a lock without a connection ${most} (its --grace-max, or less on NFS)`,
     );
   }
   const times = { ...plan.times, ttlMs: Math.min(ttlMs, UNCLAIMED_MS) };

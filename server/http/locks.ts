@@ -399,14 +399,14 @@ export class HttpLocks {
 
   /** Returns the session for a lock: a new one, or, on request, that of another lock. */
   #sessionFor(
-    { client, session: id }: RestAcquire,
+    { client, command, session: id }: RestAcquire,
     { key, caller, profile, foundBy }: Asker,
   ): HttpSession {
     if (id === undefined) {
       // The longest there is, since each lock is kept until its own `ttl` is over.
       const graceMs = foundBy === null ? 0 : Infinity;
       const terms = foundBy
-        ? { neverRenews: true, id: this.#keys.sessionOf(replayKey(caller, foundBy)) }
+        ? { graceMs: command.ttl, neverRenews: true, id: this.#keys.sessionOf(replayKey(caller, foundBy)) }
         : { graceMs };
       return this.#newSession({ caller, profile: client ?? profile }, terms);
     }
@@ -512,7 +512,7 @@ export interface HttpSessionParts {
 export interface HttpSessionTerms {
   /** How long it outlives its daemon, in milliseconds, where the store saves sessions. */
   readonly graceMs?: number;
-  /** In place of `graceMs`: the longest, also on NFS. */
+  /** Whether its client relies on its lock without asking: NFS does not shorten that grace. */
   readonly neverRenews?: boolean;
   /** The session to continue. */
   readonly before?: FormerSession;

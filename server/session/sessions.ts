@@ -229,9 +229,9 @@ export class Sessions {
   open(
     listener: SessionListener,
     client: ClientProfile | undefined,
-    { access, graceMs: wishedMs, transport = "tcp", id: wishedId, isVisit, neverRenews }: OpenOptions,
+    { access, graceMs: wishedMs = 0, transport = "tcp", id: wishedId, isVisit, neverRenews }: OpenOptions,
   ): Session | undefined {
-    const graceMs = neverRenews ? this.#keepMsMax : this.graceFor(wishedMs);
+    const graceMs = neverRenews ? Math.min(wishedMs, this.#keepMsMax) : this.graceFor(wishedMs);
     // One of HTTP is never detached: its grace is for a restart, and its locks have a share of their own.
     if (this.refusal(transport === "http" ? 0 : graceMs, access.account, isVisit)) return undefined;
     const { newId, newSecret } = this.#options;
@@ -714,7 +714,7 @@ export interface OpenOptions {
   readonly access: Access;
   /** The requested grace, in milliseconds. */
   readonly graceMs?: number | undefined;
-  /** Whether its client relies on its locks without ever asking, as Terraform: it gets the longest grace. */
+  /** Whether its client relies on its locks without ever asking, as Terraform: see `keepMsMax`. */
   readonly neverRenews?: boolean | undefined;
   /** The kind of its connection, for people. */
   readonly transport?: string;

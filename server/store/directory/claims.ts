@@ -93,6 +93,8 @@ type Wanted = Pick<Candidate, "mode" | "graceMs"> & {
   /** It has waited for other names, so it is no newcomer at this one. */
   readonly competes?: boolean;
   readonly isTry?: boolean;
+  /** No other lock here needs the grace mark. Told on NFS, where no journal corrects a long one. */
+  readonly isOnly?: boolean;
 };
 
 /** A lock that may go on, with its fencing token. */
@@ -180,6 +182,7 @@ export class LocalClaims implements Claims {
       const token = this.#tokens.next(file, mode, this.#head);
       if (!covered) this.#notes.wipe(file);
       file.value = this.#valueFor(file, mode);
+      if (wanted.isOnly && file.marks.graceMs > graceMs) this.#marks.weaken(file, "NL");
       if (graceMs > 0) this.#marks.leave(file, this.#head, { mode, graceMs });
       // Marks of other daemons must be checked at every grant.
       if (file.record && file.marks.isBesideOthers(this.#head)) file.record = undefined;

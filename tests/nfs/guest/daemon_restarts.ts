@@ -120,7 +120,7 @@ Deno.test("[I-18] the lease limits neither a least hold, nor for how long Terraf
   const directory = exportedDirectory();
   await using first = await startOn("a", directory);
   const terraform = async (method: string) => {
-    const url = `http://127.0.0.1:${first.httpPort}/terraform/prod`;
+    const url = `http://127.0.0.1:${first.httpPort}/terraform/prod?ttl=1800000`;
     const headers = { "content-type": "application/json" };
     const answer = await fetch(url, { method, headers, body: JSON.stringify({ ID: "one" }) });
     equal(answer.status, 200, await answer.text());
@@ -134,7 +134,7 @@ Deno.test("[I-18] the lease limits neither a least hold, nor for how long Terraf
   await using client = await connect(next.url, { grace: 600_000 });
   equal(client.grace, 57_500);
   const minutesUntil = (wallMs = 0) => Math.round((wallMs - Date.now()) / 60_000);
-  equal(minutesUntil((await client.who("terraform/prod")).outsideHolder?.keptUntil), 60);
+  equal(minutesUntil((await client.who("terraform/prod")).outsideHolder?.keptUntil), 30);
   await terraform("UNLOCK");
   await client.acquire("terraform/prod", { atLeast: 600_000, wait: 20_000 });
   equal(minutesUntil((await client.who("terraform/prod")).held[0]?.keptUntil), 10);

@@ -33,6 +33,7 @@ export type Operation =
     readonly tells: boolean;
     readonly competes?: boolean;
     readonly isTry?: boolean;
+    readonly isOnly?: boolean;
   }
   /** Continue a lock of a dead daemon, if a grace mark of one of `runs` has kept it. */
   | {

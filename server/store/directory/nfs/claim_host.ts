@@ -155,10 +155,10 @@ export class ClaimHost {
     const file = this.#files.get(name);
     switch (operation.op) {
       case "admit": {
-        const { mode, union, graceMs, competes = false, isTry = false } = operation;
+        const { mode, union, graceMs, competes = false, isTry = false, isOnly = false } = operation;
         return this.#admitted(
           name,
-          this.#claims.admit({ resource: { name }, mode, graceMs, competes, isTry }, union, now),
+          this.#claims.admit({ resource: { name }, mode, graceMs, competes, isTry, isOnly }, union, now),
           operation,
         );
       }

@@ -220,6 +220,7 @@ export class NfsClaims implements Arbiter {
     if (attempt) attempt.open++;
     // Else two waiters would each keep the other from the names at which it has left its notes.
     const competes = request.hasWaited && request.enough > 1;
+    const isOnly = (candidate.resource.claimedModes & ~MODE_BIT.NL) === 0;
     const finish = (answer: Answer) => {
       const then = this.#options.clock.now();
       claim.admissions--;
@@ -230,19 +231,24 @@ export class NfsClaims implements Arbiter {
       this.#calmIfDone(claim);
       this.#forgetIfIdle(claim);
     };
-    this.#send(claim, { op: "admit", name, mode, union, graceMs, tells, competes, isTry }, (answer) => {
-      const isGranted = this.#asked.has(asked) && typeof this.#judge(asked, answer) === "number";
-      // Now, and only now: while the journal is written the claim may be lost, or get a newer value.
-      if (isGranted && answer.type === "granted") this.#believe(claim, answer, session);
-      const isLast = !(candidate instanceof Place) ||
-        (!candidate.orphan && request.places.every((place) => place === candidate || !place.asked));
-      if (isGranted && isLast) this.#host.beforeTelling(request, () => finish(answer));
-      else finish(answer);
-    }, {
-      id: session.id,
-      account: session.account,
-      isWanted: () => !(candidate instanceof Place && candidate.orphan),
-    });
+    this.#send(
+      claim,
+      { op: "admit", name, mode, union, graceMs, tells, competes, isTry, isOnly },
+      (answer) => {
+        const isGranted = this.#asked.has(asked) && typeof this.#judge(asked, answer) === "number";
+        // Now, and only now: while the journal is written the claim may be lost, or get a newer value.
+        if (isGranted && answer.type === "granted") this.#believe(claim, answer, session);
+        const isLast = !(candidate instanceof Place) ||
+          (!candidate.orphan && request.places.every((place) => place === candidate || !place.asked));
+        if (isGranted && isLast) this.#host.beforeTelling(request, () => finish(answer));
+        else finish(answer);
+      },
+      {
+        id: session.id,
+        account: session.account,
+        isWanted: () => !(candidate instanceof Place && candidate.orphan),
+      },
+    );
     return "later";
   }
 

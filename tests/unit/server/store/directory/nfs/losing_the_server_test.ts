@@ -9,7 +9,7 @@ import { beliefOf } from "../../../../../../server/store/directory/nfs/belief.ts
 import { HEAD_BYTES } from "../../../../../../server/store/directory/record.ts";
 import { slotNames } from "../../../../../../server/lock/slots.ts";
 import type { SessionId } from "../../../../../../server/store/store.ts";
-import { GRACED, waited } from "../../../../../support/mark_scenario.ts";
+import { GRACED, said, waited } from "../../../../../support/mark_scenario.ts";
 import { BENCH_LEASE_MS, type BenchDaemon, StoreBench } from "../../../../../support/store_bench.ts";
 
 const { believedMs, beatMs } = beliefOf(BENCH_LEASE_MS);
@@ -267,6 +267,21 @@ Deno.test("[I-12] each grace is waited for, however many locks a host has grante
     equal(other.refusal(2, "EX"), "BUSY", `after ${between} other locks`);
   }
 });
+
+for (const graceMs of [0, 100]) {
+  Deno.test(`[I-12] a waiter with a grace of ${graceMs} ms inherits no longer one, and shortens none of a holder`, () => {
+    using bench = new StoreBench();
+    const daemon = bench.daemon(NFS);
+    daemon.grant(1, "PR", GRACED);
+    daemon.grant(2, "PR", { graceMs });
+    deepEqual(said(bench), [["PR", GRACED.graceMs]]);
+    daemon.release(2);
+    daemon.wait(3, "EX", { graceMs });
+    daemon.release(1, GRACED.session);
+    ok(daemon.holds(3));
+    deepEqual(said(bench), graceMs === 0 ? [] : [["EX", graceMs]]);
+  });
+}
 
 Deno.test("a waiter whose host died does not keep away tries that come seldom", () => {
   using bench = new StoreBench();
