@@ -231,24 +231,20 @@ export class NfsClaims implements Arbiter {
       this.#calmIfDone(claim);
       this.#forgetIfIdle(claim);
     };
-    this.#send(
-      claim,
-      { op: "admit", name, mode, union, graceMs, tells, competes, isTry, isOnly },
-      (answer) => {
-        const isGranted = this.#asked.has(asked) && typeof this.#judge(asked, answer) === "number";
-        // Now, and only now: while the journal is written the claim may be lost, or get a newer value.
-        if (isGranted && answer.type === "granted") this.#believe(claim, answer, session);
-        const isLast = !(candidate instanceof Place) ||
-          (!candidate.orphan && request.places.every((place) => place === candidate || !place.asked));
-        if (isGranted && isLast) this.#host.beforeTelling(request, () => finish(answer));
-        else finish(answer);
-      },
-      {
-        id: session.id,
-        account: session.account,
-        isWanted: () => !(candidate instanceof Place && candidate.orphan),
-      },
-    );
+    const operation: Operation = { op: "admit", name, mode, union, graceMs, tells, competes, isTry, isOnly };
+    this.#send(claim, operation, (answer) => {
+      const isGranted = this.#asked.has(asked) && typeof this.#judge(asked, answer) === "number";
+      // Now, and only now: while the journal is written the claim may be lost, or get a newer value.
+      if (isGranted && answer.type === "granted") this.#believe(claim, answer, session);
+      const isLast = !(candidate instanceof Place) ||
+        (!candidate.orphan && request.places.every((place) => place === candidate || !place.asked));
+      if (isGranted && isLast) this.#host.beforeTelling(request, () => finish(answer));
+      else finish(answer);
+    }, {
+      id: session.id,
+      account: session.account,
+      isWanted: () => !(candidate instanceof Place && candidate.orphan),
+    });
     return "later";
   }
 
