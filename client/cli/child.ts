@@ -12,7 +12,7 @@
  */
 import { Buffer, isUtf8 } from "node:buffer";
 import { type ChildProcess, spawn } from "node:child_process";
-import { existsSync, readdirSync, readFileSync, statSync } from "node:fs";
+import { closeSync, existsSync, openSync, readdirSync, readFileSync, readSync, statSync } from "node:fs";
 import { constants } from "node:os";
 import { isatty } from "node:tty";
 import { RUNTIME_CLOCK } from "../clock.ts";
@@ -129,9 +129,11 @@ export class Child {
       const isLeft = this.#hasOwnSession ? send(-child, 0) : !this.#hasEnded;
       return isLeft ? [{ pid: child, group: this.#hasOwnSession ? child : 0 }] : [];
     }
+    // Older processes cannot have inherited the mark, and reading their variables is half of a search.
+    const ownStart = rows.find(({ pid }) => pid === process.pid)?.startedAt ?? 0;
     const isRoot = ({ pid, session, startedAt }: ProcessRow) =>
       (pid === child && !this.#hasEnded) || session === this.session || this.#known.get(pid) === startedAt ||
-      hasVariable(pid, this.#mark);
+      (startedAt >= ownStart && hasVariable(pid, this.#mark));
     const family = familyOf(rows, isRoot).filter(({ pid }) => pid !== process.pid);
     this.#known = new Map(family.map(({ pid, startedAt }) => [pid, startedAt]));
     return family;
@@ -316,10 +318,19 @@ export function allProcesses(): readonly ProcessRow[] | undefined {
   return rows.length === 0 ? undefined : rows;
 }
 
+/** Has room for the 52 fields of `/proc/PID/stat`. */
+const STAT_LINE = Buffer.alloc(2_048);
+
 /** Returns the process with that id, or this one for `self`; undefined if the system does not show it. */
 export function readProcess(name: string): ProcessRow | undefined {
   try {
-    return parseStat(readFileSync(`/proc/${name}/stat`, "utf8"));
+    // On Deno, `readFileSync` takes three times as long.
+    const fd = openSync(`/proc/${name}/stat`, "r");
+    try {
+      return parseStat(STAT_LINE.toString("utf8", 0, readSync(fd, STAT_LINE)));
+    } finally {
+      closeSync(fd);
+    }
   } catch {
     // The process has ended since the directory was read, or there is no /proc.
     return undefined;

@@ -144,13 +144,16 @@ export class Supervisor {
     tell(`${why}, ending the command`);
     const isOursToAsk = watchdog.expire(killAfterMs + reserveMs * WATCHDOG_SHARE);
     if (killAfterMs === 0) return this.#kill();
-    void isOursToAsk.then((isOurs) => isOurs && this.#ask());
+    void isOursToAsk.then((isOurs) => {
+      if (this.#stage !== "ending") return;
+      if (isOurs) this.#ask();
+      // Not before TERM: the command would lose the time of this search.
+      this.#look();
+    });
     this.#disarmKill = clock.after(killAfterMs, () => this.#kill());
-    this.#look();
   }
 
   #ask(): void {
-    if (this.#stage !== "ending") return;
     this.#options.child.signalFamily("SIGTERM");
     // A stopped process handles the signal only when it is continued.
     this.#options.child.signalFamily("SIGCONT");

@@ -36,6 +36,7 @@ function stage(
     family = [7],
     immortal = false,
     asked = false,
+    searchMs = 0,
   } = {},
 ): Stage {
   const clock = new HandClock();
@@ -48,9 +49,11 @@ function stage(
     lock: { signal: controller.signal, remaining: () => Math.max(0, sinceMs + lifeMs - clock.now()) },
     child: {
       get family() {
+        clock.stall(searchMs);
         return [...alive];
       },
       signalFamily(signal) {
+        clock.stall(searchMs);
         if (done.at(-1)?.endsWith(signal) !== true) note(signal);
         if (signal === "SIGKILL" && !immortal) alive.clear();
       },
@@ -119,6 +122,12 @@ Deno.test("Supervisor asks the command to end so early that it can be killed whi
   equal(play.clock.alarms, 0);
 });
 
+Deno.test("Supervisor takes the time of one search from a command that cleans up, not of two", async () => {
+  const play = stage({ searchMs: 500 });
+  await play.clock.advance(LIFE_MS);
+  equal(doneOf(play)[1], "5250 SIGTERM");
+});
+
 Deno.test("Supervisor leaves it to the watchdog to ask when that was first, and kills as ever", async () => {
   const play = stage({ asked: true });
   await play.clock.advance(LIFE_MS);
@@ -163,6 +172,8 @@ Deno.test("Supervisor ends the command of a lock that was lost otherwise", async
   await play.clock.advance(1_000_000);
   deepEqual([play.done, play.clock.alarms], [[], 0]);
   play.lose("Cannot keep job");
+  // The watchdog answers who is to ask.
+  await play.clock.advance(0);
   await play.clock.advance(KILL_AFTER_MS);
   deepEqual(doneOf(play).map((what) => what.split(" ")[1]), ["Cannot", "SIGTERM", "SIGCONT", "SIGKILL"]);
   await play.supervisor.over;
