@@ -32,9 +32,15 @@ if [ "${1-}" != --first ] && [ "${1-}" != --second ]; then # ---- this machine
   fi
   log=${GUEST_LOG:-$work/kernel.log}
   # The pipe keeps the guest from making our caller's descriptors non-blocking.
-  timeout -k 5 "${GUEST_TIMEOUT:-300}" env $preload /usr/bin/linux.uml rootfstype=hostfs rootflags=/ ro mem=1536M \
-    uml_dir="$work/uml/" init="$work/init" con=null con0=null,fd:2 ssl=null ssl0=null,fd:1 quiet panic=-1 \
-    </dev/null 2>"$log" | cat
+  (
+    timeout -k 5 "${GUEST_TIMEOUT:-300}" sh -c 'echo $$ >"$0"; exec env "$@"' "$work/pid" $preload /usr/bin/linux.uml \
+      rootfstype=hostfs rootflags=/ ro mem=1536M uml_dir="$work/uml/" init="$work/init" \
+      con=null con0=null,fd:2 ssl=null ssl0=null,fd:1 quiet panic=-1 </dev/null 2>"$log"
+    status=$?
+    # Rarely the kernel leaves a process of its group behind, which would keep the pipe open for ever.
+    kill -KILL -- "-$(<"$work/pid")" 2>/dev/null
+    exit $status
+  ) | cat
   status=${PIPESTATUS[0]}
   [ ! -s "$work/io/status" ] || exit "$(cat "$work/io/status")"
   echo "guest.sh: the guest did not finish ($status); the end of its kernel log:" >&2
