@@ -25,7 +25,7 @@
  */
 import { assert } from "../server/base/assert.ts";
 import type { PollCalls } from "../server/base/log.ts";
-import { ERRNO, isToRepeat } from "./errno.ts";
+import { ERRNO, errnoClass, isToRepeat } from "./errno.ts";
 import {
   type FileCalls,
   type FileStatus,
@@ -109,11 +109,14 @@ const FLOCK_WORDS = 8;
 const AT_FDCWD = -100;
 /** The empty path means the open descriptor itself. */
 const AT_EMPTY_PATH = 0x1000;
+/** Asks the file server, whatever is cached. */
+const AT_STATX_FORCE_SYNC = 0x2000;
 const NO_PATH = new Uint8Array(1);
 const STATX_WORDS = 64;
 const STATX_LINKS = 0x4;
+const STATX_INODE = 0x100;
 /** `STATX_TYPE`, `STATX_NLINK`, `STATX_INO` and `STATX_SIZE`. */
-const STATX_STATUS = 0x1 | STATX_LINKS | 0x100 | 0x200;
+const STATX_STATUS = 0x1 | STATX_LINKS | STATX_INODE | 0x200;
 const STATX_CHANGED = 0x40;
 /** `STATX_MODE`, `STATX_UID` and `STATX_GID`. */
 const STATX_OWNER = 0x2 | 0x8 | 0x10;
@@ -237,6 +240,22 @@ export class Libc implements FileCalls, PollCalls, Disposable {
     into.deviceMajor = words[34] as number;
     into.deviceMinor = words[35] as number;
     return 0;
+  }
+
+  /**
+   * Returns 1 if `path` leads to an open file, 0 if it does not, or a negative error number. On NFS this is
+   * one GETATTR, and a LOOKUP if another host has changed the directory.
+   */
+  linksAt(fd: number, path: string): number {
+    const identity = () => `${this.#statx.subarray(8, 10)} ${this.#statx.subarray(34, 36)}`;
+    // The kernel trusts the names that it has cached until it sees that their directory has changed.
+    let failure =
+      this.#describePath(path.slice(0, path.lastIndexOf("/") + 1), STATX_LINKS, AT_STATX_FORCE_SYNC) ||
+      this.#describePath(path, STATX_INODE);
+    const named = identity();
+    failure ||= this.#describeFile(fd, STATX_INODE);
+    if (failure < 0) return errnoClass(-failure) === "gone" ? 0 : failure;
+    return Number(identity() === named);
   }
 
   /**
@@ -479,9 +498,13 @@ export class Libc implements FileCalls, PollCalls, Disposable {
     return failure === -ERRNO.EPERM || failure === -ERRNO.EOPNOTSUPP ? this.#open(path, flags) : failure;
   }
 
+  #describePath(path: string, mask: number, flags = 0): number {
+    if (!this.#setPath(path || ".")) return -ERRNO.ENAMETOOLONG;
+    return this.#answer(this.#call.statx(AT_FDCWD, this.#path, flags, mask, this.#statx));
+  }
+
   #ownerOf(directory: string): Owner | undefined {
-    this.#setPath(directory || ".");
-    if (this.#call.statx(AT_FDCWD, this.#path, 0, STATX_OWNER, this.#statx) === -1) return undefined;
+    if (this.#describePath(directory, STATX_OWNER) < 0) return undefined;
     const [user = 0, group = 0, mode = 0] = this.#statx.subarray(5, 8);
     // As /tmp: it was not given to its group.
     const isPublic = (mode & (S_ISGID | S_ISVTX | S_IWOTH)) === (S_ISVTX | S_IWOTH);

@@ -6,7 +6,7 @@
  */
 import { ERRNO } from "../../ffi/errno.ts";
 import type { FileCalls } from "../../ffi/file_calls.ts";
-import type { Libc } from "../../ffi/libc.ts";
+import { Libc } from "../../ffi/libc.ts";
 import { ClaimHost } from "../../server/store/directory/nfs/claim_host.ts";
 import type { Courier, Errand, Operation, Reply } from "../../server/store/directory/nfs/calls.ts";
 import { newRun, RUNS, slotOf } from "../../server/store/directory/grace_marks.ts";
@@ -26,6 +26,8 @@ export interface InlineCourierOptions {
   /** Looks at a directory anew, which only NFS needs. */
   readonly lookAt?: ((path: string) => void) | undefined;
 }
+
+const LIBC = Libc.open();
 
 /** Stands for the descriptor of a directory that was looked at. */
 const NO_DESCRIPTOR = 2 ** 30;
@@ -61,6 +63,8 @@ export function directCalls(
     openDirect: (path, mode) => calls.open(path, mode),
     openForReading: (path) => (lookAt?.(path), NO_DESCRIPTOR),
     close: (fd) => fd === NO_DESCRIPTOR ? 0 : calls.close(fd),
+    // `calls` counts it, and may let it fail.
+    linksAt: (fd, path) => LIBC.linksAt(fd, path) && calls.links(fd),
     changedMs: () => -ERRNO.EOPNOTSUPP,
     bootMs,
   };

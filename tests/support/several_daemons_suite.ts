@@ -6,8 +6,10 @@
  */
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { type Mode, MODES } from "../../client/protocol/modes.ts";
+import { TIDY_INTERVAL_MS } from "../../server/store/directory/claims.ts";
+import { beliefOf } from "../../server/store/directory/nfs/belief.ts";
 import { friends } from "./lock_model_parts.ts";
-import { type BenchDaemon, type BenchOptions, StoreBench } from "./store_bench.ts";
+import { BENCH_LEASE_MS, type BenchDaemon, type BenchOptions, StoreBench } from "./store_bench.ts";
 
 /** The kind of store that the suite runs over. */
 export interface StoreKind {
@@ -40,6 +42,11 @@ function possible(daemon: BenchDaemon, firstId: number): Mode[] {
     if (granted) daemon.release(firstId + index);
     return granted;
   });
+}
+
+/** Within how many ms a daemon notices that the file of a held lock was deleted. */
+function noticeMs({ options }: StoreKind): number {
+  return 1 + (options.over === "nfs" ? 1.2 * beliefOf(BENCH_LEASE_MS).beatMs : TIDY_INTERVAL_MS);
 }
 
 const CASES: Readonly<Record<string, Case>> = {
@@ -257,5 +264,103 @@ const CASES: Readonly<Record<string, Case>> = {
     deepEqual(taken, ["b", "bd", "bde", "BUSY"]);
     equal(other.store.resources.size, 0);
     for (const [index, name] of ["b", "d", "e"].entries()) one.grant(3 + index, "EX", { name });
+  },
+
+  "[I-1] [I-2] a lock file that was deleted while idle is made anew, whichever host did it": (
+    bench,
+    daemon,
+  ) => {
+    const [one, other] = [daemon(), daemon()];
+    for (const [index, directory] of bench.directories.entries()) {
+      const [name, id] = [`x${index}`, 10 * index];
+      const token = one.grant(id + 1, "EX", { name });
+      one.release(id + 1);
+      Deno.removeSync(`${directory}/${name}.lck`);
+      const next = other.grant(id + 1, "EX", { name });
+      ok(next > token);
+      equal(one.refusal(id + 2, "EX", { name }), "BUSY", "the daemon that had it open looks at the new file");
+      other.release(id + 1);
+      ok(one.grant(id + 3, "EX", { name }) > next);
+      one.release(id + 3);
+      Deno.removeSync(`${directory}/${name}.lck`);
+      one.grant(id + 4, "EX", { name });
+      equal(other.refusal(id + 2, "EX", { name }), "BUSY");
+    }
+  },
+
+  "a lock file that was deleted while a daemon waits for it costs nobody the lock": (bench, daemon) => {
+    const [one, other] = [daemon(), daemon()];
+    const token = one.grant(1, "EX");
+    other.wait(1, "EX");
+    bench.pass(30);
+    one.release(1);
+    Deno.removeSync(bench.path("x.lck"));
+    bench.until(() => other.holds(1), 100);
+    ok((other.grants()[0]?.token ?? 0) > token);
+    equal(one.refusal(2, "EX"), "BUSY");
+  },
+
+  "[P-50] a lock file that is deleted while held: the holders are told, the waiters get the new file": (
+    bench,
+    daemon,
+    kind,
+  ) => {
+    const [one, other] = [daemon(), daemon()];
+    const token = one.grant(1, "EX");
+    one.wait(2, "PR", { session: "t" });
+    one.wait(3, "PR", { session: "t" });
+    Deno.removeSync(bench.path("x.lck"));
+    bench.pass(noticeMs(kind));
+    const lost = one.effects.filter((effect) => effect.type === "lost");
+    deepEqual(lost, [{ type: "lost", session: "s", lock: 1, name: "x", token, reason: "store" }]);
+    ok(one.holds(2, "t") && one.holds(3, "t"));
+    ok(one.grants().slice(1).every((grant) => grant.token > token));
+    deepEqual(bench.lockFiles(), ["x.lck"]);
+    equal(other.refusal(1, "EX"), "BUSY", "other daemons see the claim of those who waited");
+    one.release(2, "t");
+    one.release(3, "t");
+    other.grant(2, "EX");
+    bench.pass(noticeMs(kind));
+    equal(one.effects.filter((effect) => effect.type === "lost").length, 1);
+  },
+
+  "[P-50] a deleted file that somebody else holds anew: the waiters wait for that one": (
+    bench,
+    daemon,
+    kind,
+  ) => {
+    const [one, other] = [daemon(), daemon()];
+    one.grant(1, "EX");
+    one.wait(2, "EX");
+    Deno.removeSync(`${bench.directories.at(-1)}/x.lck`);
+    const token = other.grant(1, "EX");
+    bench.pass(noticeMs(kind));
+    ok(!one.holds(1) && !one.holds(2));
+    other.release(1);
+    bench.until(() => one.holds(2), 100);
+    ok((one.grants()[1]?.token ?? 0) > token);
+  },
+
+  "[I-1] a second after its file was deleted, a lock is not handed on within its daemon": (bench, daemon) => {
+    const [one, other] = [daemon(), daemon()];
+    one.grant(1, "EX");
+    one.wait(2, "EX");
+    Deno.removeSync(bench.path("x.lck"));
+    other.grant(1, "EX");
+    bench.pass(TIDY_INTERVAL_MS + 1);
+    if (one.holds(1)) one.release(1);
+    ok(!one.holds(2));
+    other.release(1);
+    bench.until(() => one.holds(2), 100);
+  },
+
+  "[P-58] verify tells at once that a lock file was deleted or moved": (bench, daemon) => {
+    const one = daemon();
+    const directory = bench.directories.at(-1);
+    one.grant(1, "EX");
+    one.grant(2, "PR", { name: "y" });
+    Deno.removeSync(`${directory}/x.lck`);
+    Deno.renameSync(`${directory}/y.lck`, `${directory}/moved`);
+    deepEqual([one.verified(1), one.verified(2)], [undefined, undefined]);
   },
 };

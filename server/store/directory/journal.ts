@@ -27,7 +27,6 @@ import {
   LOCK_UNLOCK,
   LOCK_WRITE,
   type OpenMode,
-  sameFile,
 } from "../../../ffi/file_calls.ts";
 import type { Fault } from "../../../client/protocol/codes.ts";
 import { LIST_PARTIES_MAX } from "../../../client/protocol/limits.ts";
@@ -683,7 +682,7 @@ export class Journals implements SessionJournals {
     if (fd < 0) return ["ENOENT", "EACCES"].includes(errnoName(-fd)) ? undefined : "unreadable";
     const owner = this.#calls.conflicting(fd, LOCK_WRITE, OWNER_BYTE, 1);
     // A living daemon may have replaced it just now.
-    const links = owner === LOCK_UNLOCK ? this.#links(fd, path) : Math.min(owner, 0);
+    const links = owner === LOCK_UNLOCK ? this.#calls.links(fd) : Math.min(owner, 0);
     if (links < 1) {
       this.#calls.close(fd);
       return links < 0 ? "unreadable" : undefined;
@@ -701,20 +700,6 @@ export class Journals implements SessionJournals {
     const dead = { path, fd, deadMs, ...unread };
     this.#dead.set(name, dead);
     return dead;
-  }
-
-  /**
-   * Does as {@link FileCalls.links} for a file that was opened at `path`. On NFS a replaced file keeps a name
-   * while it is open (`.nfs…`), so the path is opened again.
-   */
-  #links(fd: number, path: string): number {
-    if (!this.#run.isLate) return this.#calls.links(fd);
-    const again = this.#calls.open(path, "existing");
-    if (again < 0) return again === -ERRNO.ENOENT ? 0 : again;
-    const named = emptyStatus();
-    const failure = Math.min(this.#calls.status(fd, this.#status), this.#calls.status(again, named));
-    this.#calls.close(again);
-    return failure < 0 ? failure : Number(sameFile(this.#status, named));
   }
 
   /** Whether every client has given up, and no grace mark of that daemon can still count. */

@@ -368,6 +368,8 @@ export class LockFile implements Timed {
   claim: Mode = "NL";
   /** Since when it has been more than NL: monotonic milliseconds. */
   claimedMs = 0;
+  /** On NFS, when its name was last checked under a standing claim: monotonic milliseconds. */
+  checkedMs = 0;
   /**
    * When the claim last became NL or, if that is later, when the grace of a dead daemon ends: monotonic
    * milliseconds.

@@ -60,6 +60,8 @@ export type Operation =
    * threads of one process.
    */
   | { readonly op: "beat"; readonly descriptors: readonly number[] }
+  /** Check that the file of a claim was not deleted or moved. */
+  | { readonly op: "check"; readonly name: string }
   /** Write the holder note, for people at other daemons. */
   | { readonly op: "note"; readonly name: string; readonly party: Party }
   /** Write the value block. */
@@ -102,7 +104,7 @@ export type Answer =
   | { readonly type: "outside"; readonly mode?: Mode | null; readonly holder?: Party | undefined }
   /** `isOutdated`, of a `save`: see `Journals.isOutdated`. */
   | { readonly type: "refused"; readonly refusal: Fault; readonly isOutdated?: boolean }
-  /** The server does not know the claim any more. The descriptor is closed. */
+  /** The server does not know the claim any more, or its file has lost its name. The descriptor is closed. */
   | { readonly type: "lost" }
   | { readonly type: "beaten"; readonly proofs: readonly Proof[] }
   | { readonly type: "verified"; readonly held: boolean; readonly provenMs: number }

@@ -25,9 +25,11 @@ import { Roster, RosterError } from "./roster.ts";
 
 const DONE: Answer = { type: "done" };
 const LOST: Answer = { type: "lost" };
-/** Interval for checking idle files, and how long they stay open, in milliseconds. */
+/** Interval for checking idle and deleted files, and how long idle ones stay open, in milliseconds. */
 const TIDY_INTERVAL_MS = 1_000;
 const IDLE_FILE_MS = 30_000;
+
+type ClaimOperation = Exclude<Extract<Operation, { name: string }>, { op: "look" | "drop" }>;
 
 /** Options of {@link ClaimHost}. */
 export interface ClaimHostOptions extends Omit<WorkerSetup, "libc"> {
@@ -138,19 +140,31 @@ export class ClaimHost {
         this.#files.discard(operation.name);
         return DONE;
       default: {
-        const answer = this.#performOnClaim(operation, now);
-        const file = this.#files.get(operation.name);
-        if (!file || !this.#calls.isBroken(file.fd)) return answer;
+        const wasIdle = this.#files.get(operation.name)?.claim === "NL";
+        if (!this.#isDeleted(operation, now)) {
+          const answer = this.#performOnClaim(operation, now);
+          const file = this.#files.get(operation.name);
+          if (!file || !this.#calls.isBroken(file.fd)) return answer;
+        }
         this.#files.discard(operation.name);
-        return LOST;
+        // Some servers forget a deleted file although it is open. Without a claim nothing is lost by that.
+        return wasIdle && operation.op === "admit" ? this.#perform(operation, now) : LOST;
       }
     }
   }
 
-  #performOnClaim(
-    operation: Exclude<Extract<Operation, { name: string }>, { op: "look" | "drop" }>,
-    now: number,
-  ): Answer {
+  /** Whether the file of a standing claim has lost its name. `LocalClaims` checks that for each new claim. */
+  #isDeleted({ op, name }: ClaimOperation, now: number): boolean {
+    const file = this.#files.get(name);
+    if (!file || file.claim === "NL") return false;
+    // A claim that is handed on all the time needs no beats, and so gets no `check`.
+    const isDue = op === "admit" && now >= Math.max(file.claimedMs, file.checkedMs) + TIDY_INTERVAL_MS;
+    if (!isDue && op !== "check" && op !== "verify") return false;
+    file.checkedMs = now;
+    return this.#calls.links(file.fd) === 0;
+  }
+
+  #performOnClaim(operation: ClaimOperation, now: number): Answer {
     const { name } = operation;
     const file = this.#files.get(name);
     switch (operation.op) {
@@ -175,6 +189,8 @@ export class ClaimHost {
         this.#claims.settle(name, union, now);
         return DONE;
       }
+      case "check":
+        return DONE;
       case "close-value":
         this.#claims.closeValue(name, operation.how);
         return DONE;
@@ -441,6 +457,7 @@ const COUNTED_AS = {
   sync: "sync",
   status: "status",
   links: "status",
+  linksAt: "status",
   changedMs: "status",
   unlink: "unlink",
 } as const satisfies Record<Exclude<keyof DirectCalls, "bootMs">, CallNote["operation"]>;

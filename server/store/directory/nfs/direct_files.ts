@@ -8,8 +8,8 @@
  * A direct open also asks for no delegation (RFC 8881 section 10.4). While the server recalls one from a host
  * that is cut off, other hosts cannot open the file. So every file that hosts share is opened directly.
  *
- * Names are not coherent between hosts: an unlinked file may still be opened elsewhere. So no lock file is
- * ever unlinked, and all are opened with the flag that creates a missing one.
+ * Names are not coherent between hosts: an unlinked file may still be opened elsewhere. So no daemon unlinks
+ * a lock file, and all are opened with the flag that creates a missing one.
  *
  * @module
  */
@@ -26,7 +26,9 @@ import type { Libc } from "../../../../ffi/libc.ts";
 import type { Proof } from "./calls.ts";
 
 /** The calls on which direct files are based. */
-export type DirectCalls = FileCalls & Pick<Libc, "openDirect" | "openForReading" | "changedMs" | "bootMs">;
+export type DirectCalls =
+  & FileCalls
+  & Pick<Libc, "openDirect" | "openForReading" | "linksAt" | "changedMs" | "bootMs">;
 
 /** The errors by which a server says that it no longer knows a lock or a file. */
 const LOSSES: readonly number[] = [ERRNO.EIO, ERRNO.ESTALE, ERRNO.EBADF];
@@ -37,6 +39,7 @@ export class DirectFiles implements FileCalls {
   /** When the last answered read began, by descriptor. */
   readonly #proven = new Map<number, number>();
   readonly #broken = new Set<number>();
+  readonly #paths = new Map<number, string>();
 
   constructor(calls: DirectCalls) {
     this.#calls = calls;
@@ -64,16 +67,23 @@ export class DirectFiles implements FileCalls {
   }
 
   open(path: string, mode: OpenMode): number {
-    if (mode !== "existing") return this.#calls.openDirect(path, "open-or-create");
+    if (mode !== "existing") return this.#open(path, "open-or-create");
     // The kernel remembers a missing name until the directory itself is opened again. It has to be opened by
     // its own name, since "." in it is not looked up.
     const directory = this.#calls.openForReading(path.slice(0, path.lastIndexOf("/")));
     if (directory < 0) return directory;
     this.#calls.close(directory);
-    return this.#calls.openDirect(path, mode);
+    return this.#open(path, mode);
+  }
+
+  #open(path: string, mode: OpenMode): number {
+    const fd = this.#calls.openDirect(path, mode);
+    if (fd >= 0) this.#paths.set(fd, path);
+    return fd;
   }
 
   close(fd: number): number {
+    this.#paths.delete(fd);
     this.#proven.delete(fd);
     this.#broken.delete(fd);
     return this.#calls.close(fd);
@@ -111,9 +121,13 @@ export class DirectFiles implements FileCalls {
     return this.#calls.changedMs(fd);
   }
 
-  /** No file that matters is unlinked here, so the server is not asked. */
-  links(): number {
-    return 1;
+  /**
+   * Counts only the name by which the file was opened. The file's own count is cached, and one that is
+   * deleted while open gets another name (`.nfs…`).
+   */
+  links(fd: number): number {
+    const path = this.#paths.get(fd);
+    return path === undefined ? -ERRNO.EBADF : this.#calls.linksAt(fd, path);
   }
 
   /** Only for journals: another host may still open the file. */

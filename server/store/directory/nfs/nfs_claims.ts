@@ -439,8 +439,10 @@ export class NfsClaims implements Arbiter {
         // The claim is unused, or was lost or closed, and requested again.
         if (!claim.given || claim.epoch !== epochs[index] || claim.descriptor !== descriptors[index]) return;
         const proof = proofs[index];
-        if (proof === "lost") this.#lose(claim, now);
-        else if (typeof proof === "number") claim.provenMs = Math.max(claim.provenMs, proof);
+        if (proof === "lost") return this.#lose(claim, now);
+        if (typeof proof === "number") claim.provenMs = Math.max(claim.provenMs, proof);
+        // In the lane of the name, so that no proof waits for it.
+        this.#send(claim, { op: "check", name: claim.name }, undefined, { id: "", account });
       });
     }, { id: "", account });
   }

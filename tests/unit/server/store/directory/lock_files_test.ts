@@ -327,66 +327,6 @@ Deno.test("a file that one daemon made and another one used first is removed in 
   deepEqual(bench.lockFiles(), []);
 });
 
-Deno.test("a lock file that was deleted while idle is made anew", () => {
-  using bench = new StoreBench();
-  const [daemon, other] = [bench.daemon(), bench.daemon()];
-  const token = daemon.grant(1, "EX");
-  daemon.release(1);
-  Deno.removeSync(bench.path("x.lck"));
-  ok(other.grant(1, "EX") > token);
-  equal(daemon.refusal(2, "EX"), "BUSY", "the daemon that had it open looks at the new file");
-  other.release(1);
-  ok(daemon.grant(3, "EX") > token + 1);
-});
-
-Deno.test("a lock file that was deleted while a daemon waits for it costs nobody the lock", () => {
-  using bench = new StoreBench();
-  const [daemon, other] = [bench.daemon(), bench.daemon()];
-  const token = daemon.grant(1, "EX");
-  other.wait(1, "EX");
-  bench.pass(30);
-  daemon.release(1);
-  Deno.removeSync(bench.path("x.lck"));
-  bench.until(() => other.holds(1), 100);
-  ok((other.grants()[0]?.token ?? 0) > token);
-  equal(daemon.refusal(2, "EX"), "BUSY");
-});
-
-Deno.test("[P-50] a lock file that is deleted while held: the holders are told, the waiters get the new file", () => {
-  using bench = new StoreBench();
-  const [daemon, other] = [bench.daemon(), bench.daemon()];
-  const token = daemon.grant(1, "EX");
-  daemon.wait(2, "PR", { session: "t" });
-  daemon.wait(3, "PR", { session: "t" });
-  Deno.removeSync(bench.path("x.lck"));
-  bench.pass(TIDY_INTERVAL_MS + 1);
-  const lost = daemon.effects.filter((effect) => effect.type === "lost");
-  deepEqual(lost, [{ type: "lost", session: "s", lock: 1, name: "x", token, reason: "store" }]);
-  ok(daemon.holds(2, "t") && daemon.holds(3, "t"));
-  ok(daemon.grants().slice(1).every((grant) => grant.token > token));
-  deepEqual(bench.lockFiles(), ["x.lck"]);
-  equal(other.refusal(1, "EX"), "BUSY", "other daemons see the claim of those who waited");
-  daemon.release(2, "t");
-  daemon.release(3, "t");
-  other.grant(2, "EX");
-  bench.pass(TIDY_INTERVAL_MS + 1);
-  equal(daemon.effects.filter((effect) => effect.type === "lost").length, 1);
-});
-
-Deno.test("[P-50] a deleted file that somebody else holds anew: the waiters wait for that one", () => {
-  using bench = new StoreBench();
-  const [daemon, other] = [bench.daemon(), bench.daemon()];
-  daemon.grant(1, "EX");
-  daemon.wait(2, "EX");
-  Deno.removeSync(bench.path("x.lck"));
-  const token = other.grant(1, "EX");
-  bench.pass(TIDY_INTERVAL_MS + 1);
-  ok(!daemon.holds(1) && !daemon.holds(2));
-  other.release(1);
-  bench.until(() => daemon.holds(2), 100);
-  ok((daemon.grants()[1]?.token ?? 0) > token);
-});
-
 Deno.test("STORE_UNAVAILABLE for a name whose file is a directory, a link or a pipe, until it is gone", () => {
   for (const plant of ["directory", "link", "dangling link", "pipe"] as const) {
     using bench = new StoreBench();

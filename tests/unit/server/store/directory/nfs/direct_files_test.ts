@@ -2,7 +2,7 @@
 // proof is worth.
 import { deepEqual, equal } from "node:assert/strict";
 import { ERRNO } from "../../../../../../ffi/errno.ts";
-import { emptyStatus, LOCK_UNLOCK, LOCK_WRITE } from "../../../../../../ffi/file_calls.ts";
+import { LOCK_UNLOCK, LOCK_WRITE } from "../../../../../../ffi/file_calls.ts";
 import { type DirectCalls, DirectFiles } from "../../../../../../server/store/directory/nfs/direct_files.ts";
 
 const FD = 7;
@@ -26,6 +26,7 @@ class SlowCalls implements DirectCalls {
   sync = () => this.#asked("sync");
   status = () => this.#asked("status");
   links = () => this.#asked("links");
+  linksAt = (fd: number, path: string) => this.#asked(`linksAt ${fd} ${path}`);
   unlink = () => this.#asked("unlink");
   bootMs = () => this.nowMs;
 
@@ -98,12 +99,4 @@ Deno.test("DirectFiles finds a descriptor broken by any call under it, until it 
     files.close(FD);
     equal(files.isBroken(FD), false, what);
   }
-});
-
-Deno.test("DirectFiles asks nobody whether a file has a name", () => {
-  const { calls, files } = bench();
-  equal(files.links(), 1);
-  equal(files.conflicting(FD, LOCK_WRITE, 0, 1), FD);
-  equal(files.status(FD, emptyStatus()), FD);
-  deepEqual(calls.asked, ["conflicting", "status"]);
 });

@@ -46,7 +46,7 @@ Deno.test("[P-50] a daemon that is cut off believes in its locks as long as the 
   daemon.check();
 });
 
-Deno.test("a daemon whose server answers keeps its locks by one read of each in a quarter of the lease time", () => {
+Deno.test("a daemon whose server answers keeps its locks by one read and one check of each in a quarter of the lease time", () => {
   using bench = new StoreBench();
   const daemon = bench.daemon(NFS);
   daemon.grant(1, "EX");
@@ -56,7 +56,7 @@ Deno.test("a daemon whose server answers keeps its locks by one read of each in 
   bench.pass(6 * BENCH_LEASE_MS);
   deepEqual(losses(daemon), []);
   const perBeat = (daemon.calls.calls - before) / (6 * BENCH_LEASE_MS / beatMs);
-  ok(perBeat <= 4, `${perBeat} calls a beat: one for each of two names, two for the roster`);
+  ok(perBeat <= 6, `${perBeat} calls a beat: a read and a check for each of two names, two for the roster`);
 });
 
 Deno.test("[I-17] requests end in time with STORE_UNAVAILABLE while the server is away, and at once when it has been for long", () => {
@@ -347,4 +347,31 @@ Deno.test("[I-15] [P-104] behind a slow server the waits for a slot are granted 
     deepEqual(granted(), ids.slice(0, id));
   }
   other.check();
+});
+
+Deno.test("a try gets a free name whose open file the server has deleted, and calls stale", () => {
+  using bench = new StoreBench();
+  const wrap = (calls: FileCalls): FileCalls => ({
+    ...forwarded(calls),
+    tryLock: (fd, ...range) => calls.links(fd) === 0 ? -ERRNO.ESTALE : calls.tryLock(fd, ...range),
+  });
+  const daemon = bench.daemon({ ...NFS, wrap });
+  const token = daemon.grant(1, "EX");
+  daemon.release(1);
+  Deno.removeSync(bench.path("x.lck"));
+  ok(daemon.grant(2, "EX") > token);
+});
+
+Deno.test("[I-2] daemons whose ledger was deleted go on with the same new one", () => {
+  using bench = new StoreBench();
+  const one = bench.daemon(NFS);
+  one.grant(1, "EX", { name: "held" });
+  Deno.removeSync(bench.path(".distrilock/ledger"));
+  bench.pass(2_000);
+  const other = bench.daemon(NFS);
+  const token = other.grant(1, "EX");
+  other.release(1);
+  Deno.removeSync(bench.path("x.lck"));
+  ok(one.grant(2, "EX") > token);
+  deepEqual([losses(one), other.refusal(2, "EX", { name: "held" })], [[], "BUSY"]);
 });
