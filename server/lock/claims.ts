@@ -66,12 +66,6 @@ export interface Claims {
   outsideHolder(name: string): Party | undefined;
 
   /**
-   * Ends the locks on a name with that token which daemons have left, and whose clients have not come back:
-   * these are told `why` when they do. Returns who had them. Absent where they are not known.
-   */
-  break?(name: string, token: number, why: string, now: number): readonly Party[] | Fault;
-
-  /**
    * False while the server behind the claims does not answer: a request that hangs is then not refused as
    * blocked by others.
    */

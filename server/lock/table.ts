@@ -472,10 +472,14 @@ export class LockTable {
     return was;
   }
 
-  /** Breaks the locks of a name that have this token, of any session; refuses when there is none. */
-  break({ session, request, name, token, reason }: Break, now: number): void {
+  /**
+   * Breaks the locks of a name that have this token, of any session; refuses when there is none.
+   *
+   * @param left Who had the locks of dead daemons that were broken too, or why that failed.
+   */
+  break(command: Break, now: number, left: readonly Party[] | Fault = []): void {
+    const { session, request, name, token, reason } = command;
     const { meant, other } = toBreak(this.resources, name, token);
-    const left = this.#claims.break?.(name, token, reason, now) ?? [];
     if ("code" in left) return this.#answers.refused(session, request, left);
     if (meant.length + left.length === 0) {
       const [code, state] = !other

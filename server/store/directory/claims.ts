@@ -27,7 +27,7 @@ import { assert } from "../../base/assert.ts";
 import type { Clock } from "../../base/clock.ts";
 import { Deadlines, type Task, Timers } from "../../base/deadlines.ts";
 import type { Admission, Candidate, Claims } from "../../lock/claims.ts";
-import type { SessionId, SetValue } from "../../lock/commands.ts";
+import type { Break, SessionId, SetValue } from "../../lock/commands.ts";
 import { compatible, covers, coversAny, MODE_BIT } from "../../lock/mode.ts";
 import { isBelow } from "../../lock/paths.ts";
 import type { LockRequest, Place } from "../../lock/request.ts";
@@ -43,7 +43,7 @@ import {
   SUFFIX,
 } from "./lock_files.ts";
 import { type HolderNote, readHolderNote, ValueBlocks, WaitNotes, writeHolderNote } from "./notes.ts";
-import { hasValue, HEAD_BYTES, LINE_BYTES, readNumber, readOrigin } from "./record.ts";
+import { hasValue, HEAD_BYTES, LINE_BYTES, readMode, readNumber, readOrigin } from "./record.ts";
 import { type FileRecord, TokenError, Tokens, type TokenSource } from "./tokens.ts";
 
 /** First retry of a name that other processes hold, in milliseconds. */
@@ -60,6 +60,8 @@ const SETTLED_EVERY_MS = 1;
  * microseconds, until it sees the grace mark.
  */
 const RECLAIM_SPINS = 100;
+/** The same for a break on NFS, where that daemon has it for four round trips, and a try takes one. */
+const BREAK_TRIES = 20;
 /**
  * Longest wait for the locks of a session in all, in milliseconds: the kernel takes some time to close the
  * files of a daemon that had thousands of them.
@@ -436,7 +438,7 @@ export class LocalClaims implements Claims {
     return this.outside(name).holder;
   }
 
-  break(name: string, token: number, why: string): readonly Party[] | Fault {
+  break({ name, token, reason: why }: Break, now: number, done: Broke): void {
     const freed = new Set<string>();
     const isMeant = (each: string) => {
       const isHeld = this.outside(each).mode !== null;
@@ -444,12 +446,29 @@ export class LocalClaims implements Claims {
       return isHeld;
     };
     const broken = this.#marks.runs.break?.({ name, token, why }, isMeant) ?? [];
-    if ("code" in broken) return broken;
+    if ("code" in broken) return done(broken, now);
     for (const each of broken.length > 0 ? freed : []) {
       const file = this.#files.get(each);
       if (file) file.leaveUntilMs = 0;
     }
-    return broken;
+    done(broken, now);
+  }
+
+  /**
+   * Wipes all grace marks of a name, if they keep it for an EX lock with this token that no daemon holds.
+   * Returns whether they did. A shared lock cannot be told from the others under its mark.
+   */
+  wipeMarksOf(name: string, token: number, now: number): boolean {
+    const file = this.#files.open(name, now);
+    if ("code" in file || file.claim !== "NL") return false;
+    file.leaveUntilMs = 0;
+    for (let tries = 1; this.#claim(file, "EX", now); tries++) if (tries === BREAK_TRIES) return false;
+    const head = this.#head.fill(0);
+    const isMeant = this.#calls.read(file.fd, head, 0) > 0 && readMode(head, 0) === "EX" &&
+      readNumber(head, 0, "T") === token + 1 && this.#marks.strongest(file, head)?.mode === "EX";
+    if (isMeant) this.#marks.wipeFormer(file, head);
+    file.move("NL");
+    return isMeant;
   }
 
   /**
@@ -807,6 +826,9 @@ export function unknownOutside(name: string, why: string): Outside {
 /** Whether a lock is held, or why that cannot be found out now. */
 export type Verdict = boolean | Fault;
 
+/** Called with those whose locks were broken, or with why that failed. */
+export type Broke = (left: readonly Party[] | Fault, now: number) => void;
+
 /** The owner of the lock table: it is told what happened to claims. */
 export interface ArbiterHost {
   /** The locks of others on the name may have changed. */
@@ -842,6 +864,11 @@ export interface Arbiter extends Claims {
   readonly trouble?: string | undefined;
   /** Calls `answer` with whether the daemon still holds a lock in that mode, with that token. */
   verify(name: string, lock: Place, now: number, answer: (verdict: Verdict, now: number) => void): void;
+  /**
+   * Ends the locks on a name with that token which daemons have left, and whose clients have not come back:
+   * these are told the reason when they do.
+   */
+  break(command: Break, now: number, done: Broke): void;
   /** See {@link LocalClaims.tellAgain}. Absent where nobody is told of waits at other daemons. */
   tellAgain?(name: string): void;
   /** See {@link Store.knownValue}. Absent where files are read by workers. */

@@ -27,10 +27,10 @@ import {
   termsOf,
   wallTime,
 } from "../../lock/answers.ts";
-import type { EffectSink, LockCommand, Renew, SessionId, SessionTerms } from "../../lock/commands.ts";
+import type { Break, EffectSink, LockCommand, Renew, SessionId, SessionTerms } from "../../lock/commands.ts";
 import { TRY_ADMISSION_MS } from "../../lock/claims.ts";
 import { isRelated, meetingPoints } from "../../lock/paths.ts";
-import { named, withoutSlot } from "../../lock/slots.ts";
+import { named, toBreak, withoutSlot } from "../../lock/slots.ts";
 import type { ContinuedRequest, LockRequest, SessionLocks } from "../../lock/request.ts";
 import { LockTable } from "../../lock/table.ts";
 import {
@@ -233,6 +233,13 @@ export class DirectoryStore extends LockTable implements Store {
       this.#timers.set(refusal, Infinity);
       super.renew(command, this.#clock.now());
     });
+  }
+
+  override break(command: Break, now: number): void {
+    // The break of a lock that is held here does not wait for the file server.
+    const isHere = this.guarantee === "nfs" && toBreak(this.resources, command.name, command.token).meant[0];
+    if (isHere) return super.break(command, now);
+    this.#arbiter.break(command, now, (left, then) => super.break(command, then, left));
   }
 
   protected override changed(request: LockRequest): void {

@@ -246,8 +246,8 @@ export class GraceMarks {
   }
 
   /**
-   * Wipes the marks that no journal explains from the file of an EX lock that has gone on here. No other lock
-   * is beside it, but they would count after its release.
+   * Wipes the marks that no journal explains from the file of an EX lock that has gone on here, or is broken.
+   * No other lock is beside it, but they would count after its end.
    */
   wipeFormer(file: LockFile, head: Uint8Array): void {
     const slots = ALL_SLOTS.filter((slot) => {

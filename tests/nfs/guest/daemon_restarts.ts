@@ -116,18 +116,20 @@ Deno.test("[I-6] [I-18] a lock keeps its time when it goes on at a host whose cl
   equal(await minutesLeft(), 30);
 });
 
-Deno.test("[I-18] the lease limits neither a least hold, nor for how long Terraform's lock outlives its daemon", async () => {
+Deno.test("[I-18] the lease limits neither a least hold, nor for how long Terraform's lock outlives its daemon, until force-unlock", async () => {
   const directory = exportedDirectory();
   await using first = await startOn("a", directory);
-  const terraform = async (method: string) => {
-    const url = `http://127.0.0.1:${first.httpPort}/terraform/prod?ttl=1800000`;
+  const terraform = async (method: string, state = "prod", body = JSON.stringify({ ID: state })) => {
+    const url = `http://127.0.0.1:${first.httpPort}/terraform/${state}?ttl=1800000`;
     const headers = { "content-type": "application/json" };
-    const answer = await fetch(url, { method, headers, body: JSON.stringify({ ID: "one" }) });
+    const answer = await fetch(url, { method, headers, body });
     equal(answer.status, 200, await answer.text());
   };
-  await terraform("LOCK");
-  const file = `${Deno.env.get("NFS_SRV")}${directory}/terraform%2Fprod.lck`;
-  await soon("the note of the holder", () => Deno.readTextFileSync(file).includes("host-a"));
+  for (const state of ["prod", "killed"]) {
+    await terraform("LOCK", state);
+    const file = `${Deno.env.get("NFS_SRV")}${directory}/terraform%2F${state}.lck`;
+    await soon("the note of the holder", () => Deno.readTextFileSync(file).includes("host-a"));
+  }
   first.kill("SIGTERM");
   await first[Symbol.asyncDispose]();
   await using next = await restartOn("a", directory, first);
@@ -138,4 +140,6 @@ Deno.test("[I-18] the lease limits neither a least hold, nor for how long Terraf
   await terraform("UNLOCK");
   await client.acquire("terraform/prod", { atLeast: 600_000, wait: 20_000 });
   equal(minutesUntil((await client.who("terraform/prod")).held[0]?.keptUntil), 10);
+  await terraform("UNLOCK", "killed", "");
+  await client.acquire("terraform/killed", { wait: 20_000 });
 });

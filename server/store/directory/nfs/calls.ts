@@ -68,6 +68,8 @@ export type Operation =
   | { readonly op: "value"; readonly name: string; readonly text: string }
   /** Check that the name is held in that mode, and that the token is still valid. */
   | { readonly op: "verify"; readonly name: string; readonly mode: Mode; readonly token: number }
+  /** End the EX locks with this token that only grace marks keep. */
+  | { readonly op: "break"; readonly name: string; readonly token: number; readonly why: string }
   /** Read the locks of others. */
   | { readonly op: "look"; readonly name: string }
   /** Write the entry of this daemon into the roster, and read those of others. */
@@ -113,6 +115,7 @@ export type Answer =
   /** The journal was written; `isLong`: it is time to replace it. */
   | { readonly type: "saved"; readonly isLong: boolean }
   | { readonly type: "found"; readonly sessions: ReadonlyMap<string, TakenSession | Fault> }
+  | { readonly type: "broken"; readonly left: readonly Party[] | Fault }
   | { readonly type: "left"; readonly left: LeftNames }
   | { readonly type: "done" };
 

@@ -6,6 +6,7 @@
  * @module
  */
 import type { Fault } from "../../../../client/protocol/codes.ts";
+import type { Party } from "../../../../client/protocol/messages.ts";
 import { ERRNO, lockRefused } from "../../../../ffi/errno.ts";
 import type { FileCalls } from "../../../../ffi/file_calls.ts";
 import { type Admission, TRY_ADMISSION_MS } from "../../../lock/claims.ts";
@@ -13,7 +14,7 @@ import { compatible, covers, MODE_BIT, union as unionOf } from "../../../lock/mo
 import type { LeftName } from "../../store.ts";
 import { hasToken, LocalClaims, NFS_TURNS } from "../claims.ts";
 import { entriesOf, type Entry, Journals, slotsOfJournals, type TakenSession } from "../journal.ts";
-import { slotOf, type Slots } from "../grace_marks.ts";
+import { type Breaking, slotOf, type Slots } from "../grace_marks.ts";
 import { Ledger, LedgerBusyError, LedgerError } from "../ledger.ts";
 import { LockFiles, PRIVATE_DIRECTORY } from "../lock_files.ts";
 import { readHolderNote, writeHolderNote } from "../notes.ts";
@@ -29,7 +30,7 @@ const LOST: Answer = { type: "lost" };
 const TIDY_INTERVAL_MS = 1_000;
 const IDLE_FILE_MS = 30_000;
 
-type ClaimOperation = Exclude<Extract<Operation, { name: string }>, { op: "look" | "drop" }>;
+type ClaimOperation = Exclude<Extract<Operation, { name: string }>, { op: "look" | "break" | "drop" }>;
 
 /** Options of {@link ClaimHost}. */
 export interface ClaimHostOptions extends Omit<WorkerSetup, "libc"> {
@@ -116,6 +117,8 @@ export class ClaimHost {
         const { fault, mode, holder } = this.#claims.outside(operation.name);
         return fault ? { type: "refused", refusal: fault } : { type: "outside", mode, holder };
       }
+      case "break":
+        return { type: "broken", left: this.#break(operation, now) };
       case "sign":
         return this.#sign(operation.text, now);
       case "save":
@@ -252,6 +255,16 @@ export class ClaimHost {
       return { code: "STORE_UNAVAILABLE", message: error.message };
     }
     return "outside";
+  }
+
+  #break(breaking: Breaking, now: number): readonly Party[] | Fault {
+    const { name, token } = breaking;
+    const free = (each: string) => this.#claims.wipeMarksOf(each, token, now);
+    const broken = this.#journals.break(breaking, free);
+    if ("code" in broken || broken.length > 0) return broken;
+    // No journal has a lock that its daemon lost, or granted just before its death.
+    const { holder, fault } = this.#claims.outside(name);
+    return fault ?? (holder?.token === token && free(name) ? [holder] : []);
   }
 
   #save({ entries, isWhole, continued = [] }: Extract<Operation, { op: "save" }>): Answer {

@@ -29,12 +29,13 @@ import { Deadlines, Heap, type Task, type Timed, type Timers } from "../../../ba
 import type { Log } from "../../../base/log.ts";
 import { Shares } from "../../../base/shares.ts";
 import type { Admission, Candidate } from "../../../lock/claims.ts";
-import type { SessionId, SetValue } from "../../../lock/commands.ts";
+import type { Break, SessionId, SetValue } from "../../../lock/commands.ts";
 import { compatible, covers, coversAny, MODE_BIT, union as unionOfSet } from "../../../lock/mode.ts";
 import { type LockRequest, Place } from "../../../lock/request.ts";
 import {
   type Arbiter,
   type ArbiterHost,
+  type Broke,
   NFS_RETRY_MS_MAX,
   NFS_RETRY_MS_MIN,
   NFS_TURNS,
@@ -574,6 +575,14 @@ export class NfsClaims implements Arbiter {
         if (--open === 0) finish(undefined, now);
       }, asker);
     }
+  }
+
+  break({ session, name, token, reason: why }: Break, now: number, done: Broke): void {
+    const message = `Cannot break ${name} now: the file server does not answer; it may still be broken`;
+    const finish = this.#ask(now, done, { code: "STORE_UNAVAILABLE", message });
+    this.#lanes.send(COMMON_LANE, { op: "break", name, token, why }, (answer, then) => {
+      if (answer.type === "broken") finish(answer.left, then);
+    }, this.#impatient(this.#host.askerOf(session) ?? NOBODY, now));
   }
 
   /** Returns the asker of a question, which is not sent after its time. */

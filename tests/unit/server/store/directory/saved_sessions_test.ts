@@ -1112,6 +1112,80 @@ Deno.test("[P-56] a watch tells of the break of a lock whose client has not come
   deepEqual(told, [["broken", "x", "g", "host is gone"]]);
 });
 
+/** Breaks a lock. Returns the sessions that had it, or the code of the refusal. */
+function broke(bench: StoreBench, daemon: BenchDaemon, name: string, token: number): unknown {
+  const from = daemon.effects.length;
+  daemon.store.break({ session: "s" as SessionId, request: 99, name, token, reason: "gone" }, bench.nowMs);
+  daemon.work();
+  const answer = () =>
+    daemon.effects.slice(from).find((one) => one.type === "broken" || one.type === "refused");
+  bench.until(() => answer() !== undefined, 1_001);
+  const found = answer()!;
+  return found.type === "broken" ? found.parties.map(({ session }) => session) : found.code;
+}
+
+onEach(
+  "[P-44] an EX lock of a dead daemon is broken by its token only, and its holder is told why",
+  (saves) => {
+    using bench = new StoreBench();
+    const [one, other] = [bench.daemon({ ...saves, lanes: 4 }), bench.daemon({ ...saves, lanes: 4 })];
+    const names = ["a", "b", "c", "d"];
+    const tokens = names.map((name, index) => one.grant(1 + index, "EX", { ...GRACED, name }));
+    const pool = { names: slotNames("t", 2), slots: 2, take: 1, mode: "EX", waitMs: 0 } as const;
+    one.store.acquire({ session: "g" as SessionId, request: 5, ...pool }, bench.nowMs);
+    one.work();
+    const kept = one.grant(6, "EX", GRACED);
+    bench.pass(300);
+    equal(broke(bench, other, "x", kept), "NOT_HELD", "its daemon lives");
+    one.kill();
+    equal(broke(bench, other, "x", kept - 1), "NOT_HELD");
+    const slot = one.answer(5, "g");
+    ok(slot?.type === "granted");
+    deepEqual(broke(bench, other, "t", slot.fenced[0].token), ["g"]);
+    for (const [index, name] of names.entries()) {
+      other.wait(1 + index, "EX", { name });
+      deepEqual(broke(bench, other, name, tokens[index]!), ["g"]);
+      bench.until(() => other.holds(1 + index), 2 * MARK_RETRY_MS);
+      equal(broke(bench, other, name, tokens[index]!), "STALE_TOKEN");
+    }
+    deepEqual(
+      other.adopt("g")?.lost.map(({ reason, why }) => [reason, why]),
+      Array(5).fill(["broken", "gone"]),
+    );
+    equal(other.verified(6, "g"), kept);
+    other.check();
+  },
+);
+
+Deno.test("[P-44] [I-12] on NFS a break ends neither a shared lock of a dead daemon, nor a later lock", () => {
+  using bench = new StoreBench();
+  const [one, second, third] = [1, 2, 3].map(() => bench.daemon(SAVES.NFS)) as Trio;
+  const old = one.grant(1, "EX", GRACED);
+  one.kill();
+  second.wait(1, "EX", { ...GRACED, session: "h" });
+  bench.until(() => second.holds(1, "h"), 2 * GRACE_MS);
+  const shared = second.grant(2, "PR", { ...GRACED, session: "h", name: "y" });
+  second.kill();
+  deepEqual([broke(bench, third, "x", old), broke(bench, third, "y", shared)], ["NOT_HELD", "NOT_HELD"]);
+  deepEqual(third.adopt("h")?.lost, []);
+});
+
+Deno.test("[P-44] [I-17] while the NFS server is away only a lock of this daemon is broken; then also one that it lost", () => {
+  using bench = new StoreBench();
+  const daemon = bench.daemon(SAVES.NFS);
+  const [lost, held] = [daemon.grant(1, "EX", GRACED), daemon.grant(2, "EX", { name: "y" })];
+  bench.pass(300);
+  daemon.courier!.cutOff = true;
+  deepEqual(broke(bench, daemon, "y", held), ["s"]);
+  equal(broke(bench, daemon, "z", 1), "STORE_UNAVAILABLE");
+  bench.pass(BENCH_LEASE_MS);
+  daemon.courier!.cutOff = false;
+  bench.pass(10);
+  equal(daemon.refusal(3, "EX"), "BUSY");
+  deepEqual(broke(bench, daemon, "x", lost), ["g"]);
+  daemon.grant(4, "EX");
+});
+
 onEach("waits continue in the order in which they began, whoever comes back first", (saves) => {
   using bench = new StoreBench();
   const one = bench.daemon(saves);
