@@ -7,6 +7,7 @@
 import { fileURLToPath } from "node:url";
 import { Libc } from "../../ffi/libc.ts";
 import { readConfig } from "../../server/config/config.ts";
+import { type Clock, SYSTEM_CLOCK } from "../../server/base/clock.ts";
 import { SILENT_LOG } from "../../server/base/log.ts";
 import { Daemon, type DaemonOptions } from "../../server/daemon.ts";
 import { openEtcdStore } from "../../server/store/etcd/open_store.ts";
@@ -60,7 +61,10 @@ export async function startDaemon(
 ): Promise<StartedDaemon> {
   const config = readConfig([...ANY_PORTS, ...storeFlags(directory, flags)], () => undefined, () => "");
   const remembered: History[] = [];
+  // Else a test would have to send its first bytes within that time, however busy the machine is.
+  const clock = config.limits.helloTimeoutMs < 1_000 ? steppingClock() : undefined;
   const daemon = await Daemon.start(config, {
+    clock: clock ?? SYSTEM_CLOCK,
     createApp(parts) {
       remembered.push(parts.history);
       return createApp(parts);
@@ -75,8 +79,16 @@ export async function startDaemon(
     daemon,
     history: { sample: () => remembered.forEach((history) => history.sample()) },
     ...place(tcp?.port ?? 0, http?.port ?? 0),
-    [Symbol.asyncDispose]: () => daemon.stop(),
+    [Symbol.asyncDispose]: () => daemon.stop().finally(clock?.stop),
   };
+}
+
+/** A clock that counts turns of the event loop, and so not the time for which this process stands still. */
+function steppingClock(): Clock & { stop(): void } {
+  const [stepMs, startMs] = [2, Date.now()];
+  let nowMs = 0;
+  const timer = setInterval(() => nowMs += stepMs, stepMs);
+  return { now: () => nowMs, wallMs: () => startMs + nowMs, stop: () => clearInterval(timer) };
 }
 
 /** Starts a daemon on a cluster in memory; `onEffect` hears what its store says. */
