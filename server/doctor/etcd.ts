@@ -100,7 +100,7 @@ function judgeMembers(members: ClusterState["members"], answering: readonly Memb
   if (members.length > 1) return ok(text);
   return warn(
     "one endpoint: when it fails nothing works",
-    "name all members in --etcd, and have three, so that one may fail",
+    "name all members in --etcd or --etcd-managed, and have three, so that one may fail",
   );
 }
 

@@ -86,9 +86,9 @@ export function forgeCertificates(folder: string, name: string, server: Certific
 }
 
 /** Makes a certificate as a plain `openssl req -x509` does, an authority that signed itself: its path. */
-export function selfSigned(folder: string, { key }: Certificates): string {
+export function selfSigned(folder: string, { key }: Certificates, extension = NAMES): string {
   const path = `${folder}/self-signed.pem`;
-  run("req", "-x509", "-key", key, "-out", path, ...DAYS, "-subj", "/CN=localhost", "-addext", NAMES);
+  run("req", "-x509", "-key", key, "-out", path, ...DAYS, "-subj", "/CN=localhost", "-addext", extension);
   return path;
 }
 

@@ -3,6 +3,7 @@
  *
  * @module
  */
+import { X509Certificate } from "node:crypto";
 import { type Libc, readKernelText } from "../../../ffi/libc.ts";
 import type { Limits } from "../../base/limits.ts";
 import { type Log, Throttle, throttledLog } from "../../base/log.ts";
@@ -136,7 +137,7 @@ function renewable<T>(read: () => T, log: Log | undefined): () => T {
   };
 }
 
-/** Throws for invalid PEM texts, and for a key that does not fit its certificate. */
+/** Throws for invalid PEM texts, and for a certificate that does not fit its key or is for servers only. */
 function checkTls({ ca, cert, key }: TlsTexts, paths: readonly string[]): void {
   if (paths.length === 0) return;
   const shown = cert !== undefined && key !== undefined ? { cert, key } : {};
@@ -146,7 +147,20 @@ function checkTls({ ca, cert, key }: TlsTexts, paths: readonly string[]): void {
       throw new Error("the first has no certificate in PEM");
     }
     Deno.createHttpClient({ caCerts: ca === undefined ? [] : [ca], ...shown }).close();
+    if (cert !== undefined && !isForClients(cert)) {
+      throw new Error("the certificate is not for clients, want clientAuth in its extendedKeyUsage");
+    }
   } catch (error) {
     throw error instanceof Error ? new TlsFilesError(paths, error) : error;
   }
+}
+
+/** Object identifiers in DER (RFC 5280 section 4.2.1.12). The runtime does not show this extension. */
+const KEY_USAGE = { extension: "0603551d25", any: "0604551d2500", clientAuth: "06082b06010505070302" };
+
+/** Whether a client may show the first certificate of a PEM text. Else etcd hangs up without a reason. */
+function isForClients(pem: string): boolean {
+  const { raw } = new X509Certificate(pem.slice(pem.indexOf("-----BEGIN CERTIFICATE-----")));
+  const has = (identifier: string) => raw.includes(identifier, 0, "hex");
+  return !has(KEY_USAGE.extension) || has(KEY_USAGE.any) || has(KEY_USAGE.clientAuth);
 }

@@ -5,7 +5,7 @@
  */
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { connect } from "../../../client/mod.ts";
-import { hasOpenssl, makeCertificates } from "../../support/certificates.ts";
+import { hasOpenssl, makeCertificates, selfSigned } from "../../support/certificates.ts";
 import { startCommand } from "../../support/command.ts";
 import { temporaryDirectory } from "../../support/daemon.ts";
 import { NO_ETCD } from "../../support/etcd_cluster.ts";
@@ -93,6 +93,28 @@ Deno.test({
     const [code, message] = await fail([...flags, "--etcd-ca", ca, "--etcd-cert", cert, "--etcd-key", key]);
     equal(code, 69);
     match(String(message), /--etcd-ca has 100 authorities, .* want one for this cluster alone/);
+  },
+});
+
+Deno.test({
+  name: "a daemon does not start with a certificate for etcd that only servers may use",
+  ignore: ignore || !hasOpenssl(),
+  async fn() {
+    using place = temporaryDirectory();
+    const files = makeCertificates(place.path, "member");
+    const failure = async (usage: string, ...flags: string[]) => {
+      const cert = selfSigned(place.path, files, `extendedKeyUsage=${usage}`);
+      return String(
+        await fail([...flags, "--etcd-ca", files.ca, "--etcd-cert", cert, "--etcd-key", files.key]),
+      );
+    };
+    const managed = ["--etcd-managed", `${ADDRESS}:2379`, "--etcd-data", `${place.path}/data`];
+    for (const flags of [managed, ["--etcd", `https://${ADDRESS}:2379`]]) {
+      match(await failure("serverAuth", ...flags), /not for clients, want clientAuth/);
+    }
+    for (const usage of ["serverAuth,clientAuth", "anyExtendedKeyUsage"]) {
+      match(await failure(usage, ...managed), /want --bootstrap/);
+    }
   },
 });
 
