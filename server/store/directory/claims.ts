@@ -13,7 +13,7 @@
 import type { Fault } from "../../../client/protocol/codes.ts";
 import type { Guarantee, Party, ValueBlock } from "../../../client/protocol/messages.ts";
 import { type Mode, MODES } from "../../../client/protocol/modes.ts";
-import { errnoClass, errnoText, lockRefused } from "../../../ffi/errno.ts";
+import { ERRNO, errnoClass, errnoText, lockRefused } from "../../../ffi/errno.ts";
 import {
   emptyStatus,
   type FileCalls,
@@ -255,8 +255,8 @@ export class LocalClaims implements Claims {
     if ("code" in file) return { code: "STORE_UNAVAILABLE", message: file.message };
     if (file.isUnsettled) this.#settle(file, "NL", now);
     const before = file.claim;
-    // An idle file may have been removed by another daemon, and made again.
-    if (before === "NL" && this.#calls.links(file.fd) < 1 && this.#files.reopen(file)) return false;
+    // A worker has done so before its own checks.
+    if (this.#host && this.#files.reopenIfDeleted(file)) return false;
     if (!this.#isUntaken(file, place, run)) return false;
     // A request that came earlier may have left the file alone for the sake of this very lock.
     file.leaveUntilMs = 0;
@@ -599,7 +599,9 @@ export class LocalClaims implements Claims {
     for (let tries = REOPEN_TRIES; tries > 0; tries--) {
       const fresh = file.claim === "NL";
       const result = file.move(union);
-      if (result < 0) {
+      // A file server may forget a deleted file although it is open.
+      const isStale = fresh && result === -ERRNO.ESTALE;
+      if (result < 0 && !isStale) {
         if (lockRefused(-result)) return "outside";
         return { code: "STORE_UNAVAILABLE", message: `Cannot lock ${file.path}: ${errnoText(-result)}` };
       }
@@ -608,7 +610,7 @@ export class LocalClaims implements Claims {
       const hasLooked = this.#isSole &&
         Math.floor(now / NOTE_INTERVAL_MS) === Math.floor(file.claimedMs / NOTE_INTERVAL_MS);
       file.claimedMs = now;
-      if (hasLooked || this.#calls.links(file.fd) > 0) return undefined;
+      if (!isStale && (hasLooked || this.#calls.links(file.fd) > 0)) return undefined;
       // The new file will not have a mark that was left standing.
       this.#marks.weaken(file, "NL");
       file.move("NL");

@@ -183,6 +183,11 @@ export class LockFiles {
     file.fd = -1;
   }
 
+  /** Opens a file without a claim again if it has lost its name: another one may have been made since. */
+  reopenIfDeleted(file: LockFile): Fault | undefined {
+    return file.claim === "NL" && this.#options.calls.links(file.fd) < 1 ? this.reopen(file) : undefined;
+  }
+
   /** Opens the file at the path of `file` again: it is not open, or the open one has lost its name. */
   reopen(file: LockFile): Fault | undefined {
     assert(file.claim === "NL", "only a file without a claim is opened again");

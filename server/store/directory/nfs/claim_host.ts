@@ -143,15 +143,13 @@ export class ClaimHost {
         this.#files.discard(operation.name);
         return DONE;
       default: {
-        const wasIdle = this.#files.get(operation.name)?.claim === "NL";
         if (!this.#isDeleted(operation, now)) {
           const answer = this.#performOnClaim(operation, now);
           const file = this.#files.get(operation.name);
           if (!file || !this.#calls.isBroken(file.fd)) return answer;
         }
         this.#files.discard(operation.name);
-        // Some servers forget a deleted file although it is open. Without a claim nothing is lost by that.
-        return wasIdle && operation.op === "admit" ? this.#perform(operation, now) : LOST;
+        return LOST;
       }
     }
   }
@@ -234,6 +232,8 @@ export class ClaimHost {
   #reclaim({ name, runs, ...lock }: Extract<Operation, { op: "reclaim" }>, now: number): Admission {
     const file = this.#files.open(name, now);
     if ("code" in file) return file;
+    const refusal = this.#files.reopenIfDeleted(file);
+    if (refusal) return refusal;
     if (this.#calls.read(file.fd, this.#line.fill(0), 0) < 0) {
       return { code: "STORE_UNAVAILABLE", message: `Cannot read ${file.path}` };
     }

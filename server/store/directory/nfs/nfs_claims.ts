@@ -622,6 +622,8 @@ export class NfsClaims implements Arbiter {
     for (const claim of this.#unnoted.splice(0)) {
       claim.unnoted = false;
       const party = claim.given ? this.#host.holderOf(claim.name) : undefined;
+      // A grant may still wait for the journal, or for the other names of its lock.
+      if (claim.given && (!party || claim.admissions > 0)) this.#noteHolder(claim);
       if (party) this.#send(claim, { op: "note", name: claim.name, party });
       else this.#forgetIfIdle(claim);
     }

@@ -349,13 +349,18 @@ Deno.test("[I-15] [P-104] behind a slow server the waits for a slot are granted 
   other.check();
 });
 
-Deno.test("a try gets a free name whose open file the server has deleted, and calls stale", () => {
-  using bench = new StoreBench();
-  const wrap = (calls: FileCalls): FileCalls => ({
+/** The calls to a server that forgets a deleted file although it is open, as all do when they restart. */
+function staleWhenDeleted(calls: FileCalls): FileCalls {
+  return {
     ...forwarded(calls),
     tryLock: (fd, ...range) => calls.links(fd) === 0 ? -ERRNO.ESTALE : calls.tryLock(fd, ...range),
-  });
-  const daemon = bench.daemon({ ...NFS, wrap });
+    read: (fd, ...range) => calls.links(fd) === 0 ? -ERRNO.ESTALE : calls.read(fd, ...range),
+  };
+}
+
+Deno.test("a try gets a free name whose open file the server has deleted, and calls stale", () => {
+  using bench = new StoreBench();
+  const daemon = bench.daemon({ ...NFS, wrap: staleWhenDeleted });
   const token = daemon.grant(1, "EX");
   daemon.release(1);
   Deno.removeSync(bench.path("x.lck"));
@@ -374,4 +379,47 @@ Deno.test("[I-2] daemons whose ledger was deleted go on with the same new one", 
   Deno.removeSync(bench.path("x.lck"));
   ok(one.grant(2, "EX") > token);
   deepEqual([losses(one), other.refusal(2, "EX", { name: "held" })], [[], "BUSY"]);
+});
+
+for (const isStale of [false, true]) {
+  Deno.test(`[I-18] a lock goes on at a daemon that has a deleted file of its name open (stale: ${isStale})`, () => {
+    using bench = new StoreBench();
+    const one = bench.daemon({ ...NFS, saves: true });
+    const other = bench.daemon({ ...NFS, saves: true, ...isStale && { wrap: staleWhenDeleted } });
+    other.grant(1, "EX");
+    other.release(1);
+    Deno.removeSync(bench.path("x.lck"));
+    const token = one.grant(1, "EX", GRACED);
+    one.kill();
+    deepEqual(other.adopt("g")?.lost, []);
+    equal(other.verified(1, "g"), token);
+  });
+}
+
+Deno.test("[P-40] other hosts learn who holds, however long a grant or conversion waits for the server", () => {
+  using bench = new StoreBench();
+  const [daemon, other] = [bench.daemon({ ...NFS, saves: true }), bench.daemon(NFS)];
+  daemon.grant(1, "NL", { ...GRACED, name: "z" });
+  const session = "g" as SessionId;
+  const slowly = () => {
+    for (let step = 0; step < 20; step++) {
+      daemon.courier?.work(1);
+      cut(daemon);
+      bench.pass(300);
+      cut(daemon, false);
+    }
+  };
+  const noted = (name: string) => {
+    other.store.who("s" as SessionId, 1, name, bench.nowMs);
+    other.work();
+    const answer = other.effects.pop();
+    return answer?.type === "described" && answer.outsideHolder?.mode;
+  };
+  daemon.store.acquire({ session, request: 2, names: ["a", "b"], mode: "EX", waitMs: Infinity }, bench.nowMs);
+  daemon.store.acquire({ session, request: 3, names: ["x"], mode: "PR", waitMs: Infinity }, bench.nowMs);
+  slowly();
+  deepEqual(["a", "b", "x"].map(noted), ["EX", "EX", "PR"]);
+  daemon.store.convert({ session, request: 4, lock: 3, mode: "EX", waitMs: Infinity }, bench.nowMs);
+  slowly();
+  equal(noted("x"), "EX");
 });
