@@ -13,7 +13,7 @@
 import type { Fault } from "../../../client/protocol/codes.ts";
 import type { Guarantee, Party, ValueBlock } from "../../../client/protocol/messages.ts";
 import { type Mode, MODES } from "../../../client/protocol/modes.ts";
-import { ERRNO, errnoClass, errnoText, lockRefused } from "../../../ffi/errno.ts";
+import { errnoClass, errnoText, lockRefused } from "../../../ffi/errno.ts";
 import {
   emptyStatus,
   type FileCalls,
@@ -599,9 +599,7 @@ export class LocalClaims implements Claims {
     for (let tries = REOPEN_TRIES; tries > 0; tries--) {
       const fresh = file.claim === "NL";
       const result = file.move(union);
-      // A file server may forget a deleted file although it is open.
-      const isStale = fresh && result === -ERRNO.ESTALE;
-      if (result < 0 && !isStale) {
+      if (result < 0) {
         if (lockRefused(-result)) return "outside";
         return { code: "STORE_UNAVAILABLE", message: `Cannot lock ${file.path}: ${errnoText(-result)}` };
       }
@@ -610,7 +608,7 @@ export class LocalClaims implements Claims {
       const hasLooked = this.#isSole &&
         Math.floor(now / NOTE_INTERVAL_MS) === Math.floor(file.claimedMs / NOTE_INTERVAL_MS);
       file.claimedMs = now;
-      if (!isStale && (hasLooked || this.#calls.links(file.fd) > 0)) return undefined;
+      if (hasLooked || this.#calls.links(file.fd) > 0) return undefined;
       // The new file will not have a mark that was left standing.
       this.#marks.weaken(file, "NL");
       file.move("NL");

@@ -96,7 +96,14 @@ export class ClaimHost {
   /** Performs one operation. */
   perform(operation: Operation): Answer {
     const now = this.#bootMs();
-    const answer = this.#perform(operation, now);
+    const file = "name" in operation ? this.#files.get(operation.name) : undefined;
+    const wasIdle = file?.claim === "NL";
+    let answer = this.#perform(operation, now);
+    // A server may forget a deleted file although it is open. Without a claim nothing is lost by that.
+    if (wasIdle && (answer === LOST || this.#calls.isBroken(file.fd))) {
+      this.#files.discard(file.name);
+      answer = this.#perform(operation, now);
+    }
     if (now >= this.#tidyDueMs) {
       this.#tidyDueMs = now + TIDY_INTERVAL_MS;
       this.#claims.wipeOldNotes(now);

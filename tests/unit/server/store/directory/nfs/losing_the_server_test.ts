@@ -349,24 +349,6 @@ Deno.test("[I-15] [P-104] behind a slow server the waits for a slot are granted 
   other.check();
 });
 
-/** The calls to a server that forgets a deleted file although it is open, as all do when they restart. */
-function staleWhenDeleted(calls: FileCalls): FileCalls {
-  return {
-    ...forwarded(calls),
-    tryLock: (fd, ...range) => calls.links(fd) === 0 ? -ERRNO.ESTALE : calls.tryLock(fd, ...range),
-    read: (fd, ...range) => calls.links(fd) === 0 ? -ERRNO.ESTALE : calls.read(fd, ...range),
-  };
-}
-
-Deno.test("a try gets a free name whose open file the server has deleted, and calls stale", () => {
-  using bench = new StoreBench();
-  const daemon = bench.daemon({ ...NFS, wrap: staleWhenDeleted });
-  const token = daemon.grant(1, "EX");
-  daemon.release(1);
-  Deno.removeSync(bench.path("x.lck"));
-  ok(daemon.grant(2, "EX") > token);
-});
-
 Deno.test("[I-2] daemons whose ledger was deleted go on with the same new one", () => {
   using bench = new StoreBench();
   const one = bench.daemon(NFS);
@@ -381,14 +363,28 @@ Deno.test("[I-2] daemons whose ledger was deleted go on with the same new one", 
   deepEqual([losses(one), other.refusal(2, "EX", { name: "held" })], [[], "BUSY"]);
 });
 
-for (const isStale of [false, true]) {
-  Deno.test(`[I-18] a lock goes on at a daemon that has a deleted file of its name open (stale: ${isStale})`, () => {
+for (const fault of ["deleted", "stale"]) {
+  Deno.test(`[I-18] an idle file that is ${fault} spoils no try, who or resume`, () => {
     using bench = new StoreBench();
-    const one = bench.daemon({ ...NFS, saves: true });
-    const other = bench.daemon({ ...NFS, saves: true, ...isStale && { wrap: staleWhenDeleted } });
-    other.grant(1, "EX");
-    other.release(1);
-    Deno.removeSync(bench.path("x.lck"));
+    const [locked, stale] = [new Set<number>(), new Set<number>()];
+    // So answers a file that was deleted before a restart of the server. A new one may have its inode number.
+    const wrap = (calls: FileCalls): FileCalls => ({
+      ...forwarded(calls),
+      close: (fd) => (stale.delete(fd), calls.close(fd)),
+      tryLock: (fd, ...range) => stale.has(fd) ? -ERRNO.EBADF : (locked.add(fd), calls.tryLock(fd, ...range)),
+      read: (fd, ...range) => stale.has(fd) ? -ERRNO.EBADF : calls.read(fd, ...range),
+    });
+    const [one, other] = [bench.daemon({ ...NFS, saves: true }), bench.daemon({ ...NFS, saves: true, wrap })];
+    for (const [index, name] of ["x", "try", "who"].entries()) {
+      other.grant(1 + index, "EX", { name });
+      locked.clear();
+      other.release(1 + index);
+      if (fault === "deleted") Deno.removeSync(bench.path(`${name}.lck`));
+      else for (const fd of locked) stale.add(fd);
+    }
+    other.grant(4, "EX", { name: "try" });
+    one.grant(1, "EX", { name: "who" });
+    equal(other.outside("who"), "EX");
     const token = one.grant(1, "EX", GRACED);
     one.kill();
     deepEqual(other.adopt("g")?.lost, []);
