@@ -61,7 +61,7 @@ const SETTLED_EVERY_MS = 1;
  */
 const RECLAIM_SPINS = 100;
 /** The same for a break on NFS, where that daemon has it for four round trips, and a try takes one. */
-const BREAK_TRIES = 20;
+const BREAK_TRIES = 10;
 /**
  * Longest wait for the locks of a session in all, in milliseconds: the kernel takes some time to close the
  * files of a daemon that had thousands of them.
@@ -457,15 +457,22 @@ export class LocalClaims implements Claims {
   /**
    * Wipes all grace marks of a name, if they keep it for an EX lock with this token that no daemon holds.
    * Returns whether they did. A shared lock cannot be told from the others under its mark.
+   *
+   * @param run The run whose journal has the lock, if there is one.
    */
-  wipeMarksOf(name: string, token: number, now: number): boolean {
+  wipeMarksOf({ name, token }: Pick<Break, "name" | "token">, run: number | undefined, now: number): boolean {
     const file = this.#files.open(name, now);
     if ("code" in file || file.claim !== "NL") return false;
     file.leaveUntilMs = 0;
     for (let tries = 1; this.#claim(file, "EX", now); tries++) if (tries === BREAK_TRIES) return false;
     const head = this.#head.fill(0);
-    const isMeant = this.#calls.read(file.fd, head, 0) > 0 && readMode(head, 0) === "EX" &&
-      readNumber(head, 0, "T") === token + 1 && this.#marks.strongest(file, head)?.mode === "EX";
+    const mark = this.#calls.read(file.fd, head, 0) > 0 ? this.#marks.strongest(file, head) : null;
+    // After a restart a grant in NL makes the record anew.
+    const last = readMode(head, 0);
+    const isLast = last === "NL"
+      ? mark?.run === run
+      : last === "EX" && readNumber(head, 0, "T") === token + 1;
+    const isMeant = isLast && mark?.mode === "EX";
     if (isMeant) this.#marks.wipeFormer(file, head);
     file.move("NL");
     return isMeant;

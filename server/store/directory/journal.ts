@@ -767,13 +767,16 @@ export class Journals implements SessionJournals {
    * Ends the locks of dead daemons with this token on a name, or its slots that are meant: these are free,
    * and no daemon continues the locks. Returns who had them.
    */
-  break({ name, token, why }: Breaking, isMeant: (name: string) => boolean): Party[] | Fault {
+  break(
+    { name, token, why }: Breaking,
+    isMeant: (name: string, lock: SavedRequest, run: number | undefined) => boolean,
+  ): Party[] | Fault {
     const broken: Party[] = [];
     let isWritten = true;
     for (const journal of this.#all() ?? []) {
       const isRead = this.#whileTaking(journal, (write) => {
-        const meant = locksOn(journal, name).filter(([place]) =>
-          place.token === token && place.mode !== "NL" && isMeant(place.name)
+        const meant = locksOn(journal, name).filter(([place, { saved }]) =>
+          place.token === token && place.mode !== "NL" && isMeant(place.name, saved, journal.run?.run)
         );
         for (const [place, found] of meant) {
           const entry = moved({ ...found.saved, brokenWhy: why }, -journal.setMs);

@@ -266,12 +266,18 @@ export class ClaimHost {
 
   #break(breaking: Breaking, now: number): readonly Party[] | Fault {
     const { name, token } = breaking;
-    const free = (each: string) => this.#claims.wipeMarksOf(each, token, now);
-    const broken = this.#journals.break(breaking, free);
+    const broken = this.#journals.break(breaking, (meant, { places }, run) => {
+      if (!this.#claims.wipeMarksOf({ name: meant, token }, run, now)) return false;
+      for (const place of places) {
+        if (place.name !== meant && place.mode === "EX") this.#claims.wipeMarksOf(place, run, now);
+      }
+      return true;
+    });
     if ("code" in broken || broken.length > 0) return broken;
     // No journal has a lock that its daemon lost, or granted just before its death.
     const { holder, fault } = this.#claims.outside(name);
-    return fault ?? (holder?.token === token && free(name) ? [holder] : []);
+    const isBroken = holder?.token === token && this.#claims.wipeMarksOf(breaking, undefined, now);
+    return isBroken ? [holder] : fault ?? [];
   }
 
   #save({ entries, isWhole, continued = [] }: Extract<Operation, { op: "save" }>): Answer {

@@ -228,6 +228,8 @@ export class NfsClaims implements Arbiter {
       if (answer.type === "refused") this.#failedMs = then;
       if (answer.type === "outside") attempt?.refused.push(claim);
       if (this.#asked.delete(asked)) this.#host.admitted(candidate, this.#judge(asked, answer), then);
+      // Nobody would wait out so long a mark, and a force-unlock needs the holder note.
+      if (answer.type === "granted" && graceMs > this.#options.belief.believedMs) this.#notesDueMs = then;
       if (attempt && --attempt.open === 0) this.#endAttempt(attempt, then);
       this.#calmIfDone(claim);
       this.#forgetIfIdle(claim);

@@ -1157,6 +1157,39 @@ onEach(
   },
 );
 
+onEach("[P-44] a break after a death frees a path and all names, also beside a later NL", (saves) => {
+  for (const asked of [{ names: ["a", "b"] }, { names: namesOfPaths(["a"]), paths: ["a"] }]) {
+    using bench = new StoreBench();
+    const acquire = (daemon: BenchDaemon, session: string) => {
+      const wanted = { session: session as SessionId, request: 2, mode: "EX", waitMs: 0 } as const;
+      daemon.grant(1, "NL", { ...GRACED, session, name: "z" });
+      daemon.store.acquire({ ...wanted, ...asked }, bench.nowMs);
+      daemon.work();
+      ok(daemon.holds(2, session));
+    };
+    const one = bench.daemon(saves);
+    acquire(one, "g");
+    one.kill();
+    const other = bench.daemon(saves);
+    other.grant(1, "NL", { name: "a" });
+    deepEqual(broke(bench, other, "a", one.grants("a")[0]!.token), ["g"]);
+    acquire(other, "h");
+  }
+});
+
+onEach("[P-40] [H-53] who has a lock with a long grace is known though its daemon ends at once", (saves) => {
+  using bench = new StoreBench();
+  const one = bench.daemon(saves);
+  one.grant(1, "EX", { name: "earlier" });
+  const token = one.grant(1, "EX", { session: "g", graceMs: 3_600_000 });
+  one.kill();
+  const other = bench.daemon(saves);
+  other.store.who("s" as SessionId, 1, "x", bench.nowMs);
+  other.work();
+  const answer = other.effects.pop();
+  equal(answer?.type === "described" && answer.outsideHolder?.token, token);
+});
+
 Deno.test("[P-44] [I-12] on NFS a break ends neither a shared lock of a dead daemon, nor a later lock", () => {
   using bench = new StoreBench();
   const [one, second, third] = [1, 2, 3].map(() => bench.daemon(SAVES.NFS)) as Trio;
