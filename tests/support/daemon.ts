@@ -61,8 +61,9 @@ export async function startDaemon(
 ): Promise<StartedDaemon> {
   const config = readConfig([...ANY_PORTS, ...storeFlags(directory, flags)], () => undefined, () => "");
   const remembered: History[] = [];
-  // Else a test would have to send its first bytes within that time, however busy the machine is.
-  const clock = config.limits.helloTimeoutMs < 1_000 ? steppingClock() : undefined;
+  const { helloTimeoutMs, heartbeatMs } = config.limits;
+  // Else a test would have to send its bytes within so short a time, however busy the machine is.
+  const clock = Math.min(helloTimeoutMs, heartbeatMs || Infinity) <= 200 ? steppingClock() : undefined;
   const daemon = await Daemon.start(config, {
     clock: clock ?? SYSTEM_CLOCK,
     createApp(parts) {
