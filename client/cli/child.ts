@@ -324,7 +324,7 @@ const STAT_LINE = Buffer.alloc(2_048);
 /** Returns the process with that id, or this one for `self`; undefined if the system does not show it. */
 export function readProcess(name: string): ProcessRow | undefined {
   try {
-    // On Deno, `readFileSync` takes three times as long.
+    // On Deno, `readFileSync` takes twice as long.
     const fd = openSync(`/proc/${name}/stat`, "r");
     try {
       return parseStat(STAT_LINE.toString("utf8", 0, readSync(fd, STAT_LINE)));

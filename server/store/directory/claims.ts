@@ -255,7 +255,7 @@ export class LocalClaims implements Claims {
     if ("code" in file) return { code: "STORE_UNAVAILABLE", message: file.message };
     if (file.isUnsettled) this.#settle(file, "NL", now);
     const before = file.claim;
-    // A worker has done so before its own checks.
+    // A worker has opened it again already, since it reads the file first.
     if (this.#host && this.#files.reopenIfDeleted(file)) return false;
     if (!this.#isUntaken(file, place, run)) return false;
     // A request that came earlier may have left the file alone for the sake of this very lock.
@@ -438,7 +438,7 @@ export class LocalClaims implements Claims {
     return this.outside(name).holder;
   }
 
-  break({ name, token, reason: why }: Break, now: number, done: Broke): void {
+  break({ name, token, reason: why }: Break, now: number, done: OnBroken): void {
     const freed = new Set<string>();
     const isMeant = (each: string) => {
       const isHeld = this.outside(each).mode !== null;
@@ -834,7 +834,7 @@ export function unknownOutside(name: string, why: string): Outside {
 export type Verdict = boolean | Fault;
 
 /** Called with those whose locks were broken, or with why that failed. */
-export type Broke = (left: readonly Party[] | Fault, now: number) => void;
+export type OnBroken = (left: readonly Party[] | Fault, now: number) => void;
 
 /** The owner of the lock table: it is told what happened to claims. */
 export interface ArbiterHost {
@@ -875,7 +875,7 @@ export interface Arbiter extends Claims {
    * Ends the locks on a name with that token which daemons have left, and whose clients have not come back:
    * these are told the reason when they do.
    */
-  break(command: Break, now: number, done: Broke): void;
+  break(command: Break, now: number, done: OnBroken): void;
   /** See {@link LocalClaims.tellAgain}. Absent where nobody is told of waits at other daemons. */
   tellAgain?(name: string): void;
   /** See {@link Store.knownValue}. Absent where files are read by workers. */

@@ -35,11 +35,11 @@ import { type LockRequest, Place } from "../../../lock/request.ts";
 import {
   type Arbiter,
   type ArbiterHost,
-  type Broke,
   NFS_RETRY_MS_MAX,
   NFS_RETRY_MS_MIN,
   NFS_TURNS,
   NOTHING_OUTSIDE,
+  type OnBroken,
   type Outside,
   type Outsiders,
   unknownOutside,
@@ -579,7 +579,7 @@ export class NfsClaims implements Arbiter {
     }
   }
 
-  break({ session, name, token, reason: why }: Break, now: number, done: Broke): void {
+  break({ session, name, token, reason: why }: Break, now: number, done: OnBroken): void {
     const message = `Cannot break ${name} now: the file server does not answer; it may still be broken`;
     const finish = this.#ask(now, done, { code: "STORE_UNAVAILABLE", message });
     this.#lanes.send(COMMON_LANE, { op: "break", name, token, why }, (answer, then) => {
