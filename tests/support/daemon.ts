@@ -61,9 +61,8 @@ export async function startDaemon(
 ): Promise<StartedDaemon> {
   const config = readConfig([...ANY_PORTS, ...storeFlags(directory, flags)], () => undefined, () => "");
   const remembered: History[] = [];
-  const { helloTimeoutMs, heartbeatMs } = config.limits;
   // Else a test would have to send its bytes within so short a time, however busy the machine is.
-  const clock = Math.min(helloTimeoutMs, heartbeatMs || Infinity) <= 200 ? steppingClock() : undefined;
+  const clock = config.limits.helloTimeoutMs <= 200 ? steppingClock() : undefined;
   const daemon = await Daemon.start(config, {
     clock: clock ?? SYSTEM_CLOCK,
     createApp(parts) {
@@ -80,16 +79,16 @@ export async function startDaemon(
     daemon,
     history: { sample: () => remembered.forEach((history) => history.sample()) },
     ...place(tcp?.port ?? 0, http?.port ?? 0),
-    [Symbol.asyncDispose]: () => daemon.stop().finally(clock?.stop),
+    [Symbol.asyncDispose]: () => daemon.stop().finally(clock?.[Symbol.dispose]),
   };
 }
 
 /** A clock that counts turns of the event loop, and so not the time for which this process stands still. */
-function steppingClock(): Clock & { stop(): void } {
+export function steppingClock(): Clock & Disposable {
   const [stepMs, startMs] = [2, Date.now()];
   let nowMs = 0;
   const timer = setInterval(() => nowMs += stepMs, stepMs);
-  return { now: () => nowMs, wallMs: () => startMs + nowMs, stop: () => clearInterval(timer) };
+  return { now: () => nowMs, wallMs: () => startMs + nowMs, [Symbol.dispose]: () => clearInterval(timer) };
 }
 
 /** Starts a daemon on a cluster in memory; `onEffect` hears what its store says. */

@@ -3,7 +3,7 @@
  *
  * @module
  */
-import { type Place, startDaemon, temporaryDirectory } from "./daemon.ts";
+import { type Place, startDaemon, steppingClock, temporaryDirectory } from "./daemon.ts";
 import { connectRaw, type RawPeer, type Transport, TRANSPORTS } from "./raw_peer.ts";
 
 /** What a test of a rule plays on. */
@@ -24,7 +24,9 @@ export function rule(
   for (const transport of TRANSPORTS) {
     Deno.test(`${name} (${transport})`, async () => {
       using directory = temporaryDirectory();
-      await using daemon = await startDaemon(directory.path, flags);
+      // Else a test would have to send its bytes within a short heartbeat, however busy the machine is.
+      using clock = /--heartbeat [1-9]\d*ms/.test(flags.join(" ")) ? steppingClock() : undefined;
+      await using daemon = await startDaemon(directory.path, flags, clock && { clock });
       await using peers = new AsyncDisposableStack();
       await play({
         place: daemon,
