@@ -64,7 +64,7 @@ export function directCalls(
     openForReading: (path) => (lookAt?.(path), NO_DESCRIPTOR),
     close: (fd) => fd === NO_DESCRIPTOR ? 0 : calls.close(fd),
     // `calls` counts it, and may let it fail.
-    linksAt: (fd, path) => LIBC.linksAt(fd, path) && calls.links(fd),
+    linksAt: (fd, path) => Math.min(LIBC.linksAt(fd, path), calls.links(fd)),
     changedMs: () => -ERRNO.EOPNOTSUPP,
     bootMs,
   };

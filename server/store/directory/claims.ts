@@ -42,7 +42,14 @@ import {
   PRIVATE_DIRECTORY,
   SUFFIX,
 } from "./lock_files.ts";
-import { type HolderNote, readHolderNote, ValueBlocks, WaitNotes, writeHolderNote } from "./notes.ts";
+import {
+  type HolderNote,
+  readHolderNote,
+  ValueBlocks,
+  type ValueReader,
+  WaitNotes,
+  writeHolderNote,
+} from "./notes.ts";
 import { hasValue, HEAD_BYTES, LINE_BYTES, readMode, readNumber, readOrigin } from "./record.ts";
 import { type FileRecord, TokenError, Tokens, type TokenSource } from "./tokens.ts";
 
@@ -172,9 +179,7 @@ export class LocalClaims implements Claims {
       if (file.record && this.#isPlain(file, file.record, { mode, graceMs })) {
         return this.#tokens.next(file, mode, this.#head);
       }
-      const bytes = this.#calls.read(file.fd, this.#head, 0);
-      if (bytes < 0) return this.#fail(file, before, `Cannot read ${file.path}: ${errnoText(-bytes)}`);
-      this.#head.fill(0, bytes);
+      this.#readHead(file);
       const waits = this.#marks.keepOut(file, this.#head, { mode, graceMs }, now) ||
         this.#notes.goFirst(file, this.#head, { mode, covered, competes, now });
       if (waits) {
@@ -183,7 +188,7 @@ export class LocalClaims implements Claims {
       }
       const token = this.#tokens.next(file, mode, this.#head);
       if (!covered) this.#notes.wipe(file);
-      file.value = this.#valueFor(file, mode);
+      file.value = this.#valueFor(file, { mode });
       if (wanted.isOnly && file.marks.graceMs > graceMs) this.#marks.weaken(file, "NL");
       if (graceMs > 0) this.#marks.leave(file, this.#head, { mode, graceMs });
       // Marks of other daemons must be checked at every grant.
@@ -207,9 +212,9 @@ export class LocalClaims implements Claims {
     }
   }
 
-  #valueFor(file: LockFile, mode: Mode): ValueBlock | undefined {
+  #valueFor(file: LockFile, reader: ValueReader): ValueBlock | undefined {
     if (!hasValue(readOrigin(this.#head, 0))) return undefined;
-    return this.#values.read(file, mode, () => {
+    return this.#values.read(file, reader, () => {
       const kept = this.#marks.strongest(file, this.#head)?.mode ?? "NL";
       if (covers(kept, "PW")) return true;
       const locked = lockedByOthers(this.#calls, file.fd);
@@ -256,29 +261,26 @@ export class LocalClaims implements Claims {
     if (file.isUnsettled) this.#settle(file, "NL", now);
     const before = file.claim;
     // A worker has opened it again already, since it reads the file first.
-    if (this.#host && this.#files.reopenIfDeleted(file)) return false;
-    if (!this.#isUntaken(file, place, run)) return false;
-    // A request that came earlier may have left the file alone for the sake of this very lock.
-    file.leaveUntilMs = 0;
-    if (!covers(before, union)) {
-      if (this.#host && !this.#claimSoon(file, union, now)) return false;
-      // A worker does not wait: the main thread asks again.
-      if (!this.#host && this.#claim(file, union, now)) {
-        return { code: "STORE_UNAVAILABLE", message: `Cannot lock ${file.path} now` };
-      }
-    }
-    if (!this.#isUntaken(file, place, run)) {
-      if (this.#marks.weaken(file, before) && file.claim !== before) file.move(before);
-      return false;
-    }
+    const unopened = this.#host && this.#files.reopenIfDeleted(file);
+    if (unopened) return { code: "STORE_UNAVAILABLE", message: unopened.message };
     try {
+      if (!this.#isUntaken(file, place, run)) return false;
+      // A request that came earlier may have left the file alone for the sake of this very lock.
+      file.leaveUntilMs = 0;
+      const isClaimed = covers(before, union) || this.#claimSoon(file, union, now);
+      if (isClaimed !== true) return isClaimed;
+      if (!this.#isUntaken(file, place, run)) {
+        if (this.#marks.weaken(file, before) && file.claim !== before) file.move(before);
+        return false;
+      }
+      file.value = this.#valueFor(file, place);
+      // Last, since it may wipe the mark by which the lock could go on later.
       this.#marks.take(file, this.#head, run, place);
     } catch (error) {
       if (!(error instanceof TokenError)) throw error;
       return this.#fail(file, before, error.message);
     }
     if (place.valueOpen) this.#values.goesOn(file);
-    file.value = this.#valueFor(file, place.mode);
     this.#noteHolder(file, now);
     if (place.request?.wanted.yieldNotice) this.#lookForWaiters(file, now);
     return true;
@@ -307,20 +309,30 @@ export class LocalClaims implements Claims {
 
   /** Whether nobody was given a name since a dead daemon gave it: its token and grace mark are in place. */
   #isUntaken(file: LockFile, place: ClaimedLock, run: number): boolean {
-    const bytes = this.#calls.read(file.fd, this.#head.fill(0), 0);
-    if (bytes < 0 || !this.#marks.covers(this.#head, run, place.mode)) return false;
-    return hasToken(this.#calls, file, place);
+    const head = this.#readHead(file);
+    return this.#marks.covers(head, run, place.mode) && hasToken(file, head, place);
   }
 
-  #claimSoon(file: LockFile, union: Mode, now: number): boolean {
+  /** Reads the head of a file. Throws a TokenError. */
+  #readHead({ fd, path }: LockFile): Uint8Array {
+    const bytes = this.#calls.read(fd, this.#head, 0);
+    if (bytes < 0) throw new TokenError(`Cannot read ${path}: ${errnoText(-bytes)}`);
+    return this.#head.fill(0, bytes);
+  }
+
+  #claimSoon(file: LockFile, union: Mode, now: number): boolean | Fault {
     const reclaimed = this.#reclaimed;
     if (reclaimed.now !== now) Object.assign(reclaimed, { now, waitedMs: 0 });
-    for (let tries = 0; this.#claim(file, union, now); tries++) {
+    for (let tries = 0;; tries++) {
+      const refused = this.#claim(file, union, now);
+      if (!refused) return true;
+      if (refused !== "outside") return { code: "STORE_UNAVAILABLE", message: refused.message };
+      // A worker does not wait: the main thread asks again.
+      if (!this.#host) return { code: "STORE_UNAVAILABLE", message: `Cannot lock ${file.path} now` };
       if (tries < RECLAIM_SPINS) continue;
       if (++reclaimed.waitedMs > RECLAIM_MS_MAX) return false;
       Atomics.wait(SLEEPER, 0, 0, 1);
     }
-    return true;
   }
 
   #lookForWaiters(file: LockFile, now: number): void {
@@ -439,19 +451,13 @@ export class LocalClaims implements Claims {
   }
 
   break({ name, token, reason: why }: Break, now: number, done: OnBroken): void {
-    const freed = new Set<string>();
-    const isMeant = (each: string) => {
-      const isHeld = this.outside(each).mode !== null;
-      if (isHeld) freed.add(each);
-      return isHeld;
-    };
-    const broken = this.#marks.runs.break?.({ name, token, why }, isMeant) ?? [];
-    if ("code" in broken) return done(broken, now);
-    for (const each of broken.length > 0 ? freed : []) {
+    const free = ({ name: each }: { readonly name: string }) => {
+      const { mode, fault } = this.outside(each);
       const file = this.#files.get(each);
-      if (file) file.leaveUntilMs = 0;
-    }
-    done(broken, now);
+      if (file && mode !== null) file.leaveUntilMs = 0;
+      return fault ?? mode !== null;
+    };
+    done(this.#marks.runs.break?.({ name, token, why }, free) ?? [], now);
   }
 
   /**
@@ -460,22 +466,40 @@ export class LocalClaims implements Claims {
    *
    * @param run The run whose journal has the lock, if there is one.
    */
-  wipeMarksOf({ name, token }: Pick<Break, "name" | "token">, run: number | undefined, now: number): boolean {
+  wipeMarksOf(
+    { name, token }: Pick<Break, "name" | "token">,
+    run: number | undefined,
+    now: number,
+  ): boolean | Fault {
     const file = this.#files.open(name, now);
-    if ("code" in file || file.claim !== "NL") return false;
+    if ("code" in file) return file;
+    if (file.claim !== "NL") return false;
     file.leaveUntilMs = 0;
-    for (let tries = 1; this.#claim(file, "EX", now); tries++) if (tries === BREAK_TRIES) return false;
-    const head = this.#head.fill(0);
-    const mark = this.#calls.read(file.fd, head, 0) > 0 ? this.#marks.strongest(file, head) : null;
-    // After a restart a grant in NL makes the record anew.
-    const last = readMode(head, 0);
-    const isLast = last === "NL"
-      ? mark?.run === run
-      : last === "EX" && readNumber(head, 0, "T") === token + 1;
-    const isMeant = isLast && mark?.mode === "EX";
-    if (isMeant) this.#marks.wipeFormer(file, head);
-    file.move("NL");
-    return isMeant;
+    let refused = this.#claim(file, "EX", now);
+    for (let tries = 1; refused === "outside" && tries < BREAK_TRIES; tries++) {
+      refused = this.#claim(file, "EX", now);
+    }
+    if (typeof refused === "object") return refused;
+    try {
+      const head = this.#readHead(file);
+      const mark = this.#marks.strongest(file, head);
+      // After a restart a grant in NL makes the record anew.
+      const last = readMode(head, 0);
+      const isLast = last === "NL"
+        ? mark?.run === run
+        : last === "EX" && readNumber(head, 0, "T") === token + 1;
+      if (!isLast || mark?.mode !== "EX") return false;
+      // Another run may be alive, and hold it.
+      if (refused && mark.run !== run) return false;
+      if (!refused && this.#marks.wipeFormer(file, head)) return true;
+      const why = refused ? "others keep its file busy" : `${file.path} cannot be written`;
+      return { code: "STORE_UNAVAILABLE", message: `Cannot break ${name} now: ${why}` };
+    } catch (error) {
+      if (!(error instanceof TokenError)) throw error;
+      return { code: "STORE_UNAVAILABLE", message: error.message };
+    } finally {
+      file.move("NL");
+    }
   }
 
   /**
@@ -485,8 +509,10 @@ export class LocalClaims implements Claims {
   verdict(name: string, lock: KnownLock): Verdict {
     const file = this.#files.get(name);
     if (!file) return false;
-    if (this.#isSole) return covers(file.claim, lock.mode) && hasToken(this.#calls, file, lock);
-    const verdict = isStillOurs(this.#calls, file, lock);
+    // A sole daemon takes no kernel locks, and on NFS the read is the proof.
+    const verdict = this.#isSole || !this.#host
+      ? covers(file.claim, lock.mode) && countsToken(this.#calls, file, lock)
+      : isStillOurs(this.#calls, file, lock);
     if (typeof verdict === "boolean") return verdict;
     return { code: "STORE_UNAVAILABLE", message: `Cannot verify a lock on ${name}: ${errnoText(-verdict)}` };
   }
@@ -944,27 +970,25 @@ export interface KnownLock {
  * The kernel is asked through a second descriptor of the file, for which our own lock is a foreign one
  * (fcntl_locking(2)). The token is compared with the file. Nothing is locked by this.
  */
-export function isStillOurs(calls: FileCalls, file: LockFile, lock: KnownLock): boolean | number {
+function isStillOurs(calls: FileCalls, file: LockFile, lock: KnownLock): boolean | number {
   const isCounted = countsToken(calls, file, lock);
   if (isCounted !== true) return isCounted;
   return file.claim === "NL" ? lock.mode === "NL" : isLocked(calls, file);
 }
 
-/** Whether the token is still valid according to the file. */
-export function hasToken(calls: FileCalls, file: LockFile, lock: KnownLock): boolean {
-  return countsToken(calls, file, lock) === true;
-}
-
-function countsToken(calls: FileCalls, file: LockFile, { mode, token }: KnownLock): boolean | number {
+/** Whether the token is still valid according to the file, which begins with `head`. */
+function hasToken(file: LockFile, head: Uint8Array, { mode, token }: KnownLock): boolean {
   // It excludes nobody, so its file may be removed.
   if (mode === "NL") return true;
   // EX leaves the number above its own token. NL locks beside it may raise that after a restart.
-  const least = mode === "EX" ? token + 1 : token;
-  if (file.record) return file.record.number >= least;
+  return (file.record?.number ?? readNumber(head, 0, "T")) >= (mode === "EX" ? token + 1 : token);
+}
+
+/** Does the same, and reads the file if needed; a negative error number when that fails. */
+function countsToken(calls: FileCalls, file: LockFile, lock: KnownLock): boolean | number {
   const line = new Uint8Array(LINE_BYTES);
-  const bytes = calls.read(file.fd, line, 0);
-  if (bytes < LINE_BYTES) return bytes < 0 ? bytes : false;
-  return readNumber(line, 0, "T") >= least;
+  const bytes = lock.mode === "NL" || file.record ? 0 : calls.read(file.fd, line, 0);
+  return bytes < 0 ? bytes : hasToken(file, line, lock);
 }
 
 function isLocked(calls: FileCalls, file: LockFile): boolean | number {

@@ -168,7 +168,7 @@ export class DirectoryStore extends LockTable implements Store {
       leftOn: (slot, run, name) => journals.leftOn({ slot, run }, name),
       isOver: (slot, run) => journals.isOver({ slot, run }),
       holderOf: (name, run) => journals.holderOf(name, run),
-      break: (breaking, isMeant) => journals.break(breaking, isMeant),
+      break: (breaking, free) => journals.break(breaking, free),
     };
     store.#save({ ...saving, journals });
     return store;
@@ -236,9 +236,11 @@ export class DirectoryStore extends LockTable implements Store {
   }
 
   override break(command: Break, now: number): void {
-    // The break of a lock that is held here does not wait for the file server.
-    const isHere = this.guarantee === "nfs" && toBreak(this.resources, command.name, command.token).meant[0];
-    if (isHere) return super.break(command, now);
+    // The break of a lock that is held here does not wait for the file server. Nor does it need the journals
+    // if no other lock can have its token.
+    const [held] = toBreak(this.resources, command.name, command.token).meant;
+    const isOnly = held?.mode === "EX" && held.resource.name === command.name;
+    if (isOnly || (held && this.guarantee === "nfs")) return super.break(command, now);
     this.#arbiter.break(command, now, (left, then) => super.break(command, then, left));
   }
 

@@ -96,8 +96,11 @@ export interface Runs {
   isOver?(slot: number, run: number): boolean;
   /** Returns a client that has a lock on `name` of a run that has ended. */
   holderOf?(name: string, run: number): Party | undefined;
-  /** Ends the locks with that token, on the slots that are meant, of such daemons; returns who had them. */
-  break?(breaking: Breaking, isMeant: (name: string) => boolean): readonly Party[] | Fault;
+  /** Ends the locks of such daemons with that token, as `Journals.break`; returns who had them. */
+  break?(
+    breaking: Breaking,
+    free: (place: { readonly name: string }) => boolean | Fault,
+  ): readonly Party[] | Fault;
 }
 
 /** The ledger, which assigns the slots. */
@@ -128,7 +131,7 @@ export class GraceMarks {
 
   /**
    * Whether the grace of a dead daemon blocks a grant under the present claim on the file; `head` was read
-   * under that claim. The file is then left alone for a while. Expired marks are wiped.
+   * under that claim. The file is then left alone for a while. Expired marks are wiped. Throws a TokenError.
    */
   keepOut(file: LockFile, head: Uint8Array, { mode, graceMs }: Wanted, now: number): boolean {
     file.marks.forgetGone(head);
@@ -155,7 +158,10 @@ export class GraceMarks {
       // If the file were closed, the time of the first sight would be forgotten.
       file.idleMs = Math.max(file.idleMs, untilMs);
     }
-    if (over.length > 0) this.#wipe(file, head, over);
+    // By a mark that stays, its lock could go on after this grant as if it had never ended.
+    if (over.length > 0 && !this.#wipe(file, head, over)) {
+      throw new TokenError(`Cannot write ${file.path}: an expired grace mark has to be wiped`);
+    }
     return waits;
   }
 
@@ -247,17 +253,17 @@ export class GraceMarks {
 
   /**
    * Wipes the marks that no journal explains from the file of an EX lock that has gone on here, or is broken.
-   * No other lock is beside it, but they would count after its end.
+   * No other lock is beside it, but they would count after its end. Returns false when a call failed.
    */
-  wipeFormer(file: LockFile, head: Uint8Array): void {
+  wipeFormer(file: LockFile, head: Uint8Array): boolean {
     const slots = ALL_SLOTS.filter((slot) => {
       const mark = file.marks.isOwn(slot) ? undefined : readMark(head, slot);
       return mark && !this.runs.leftOn?.(slot, runOf(mark), file.name);
     });
-    if (slots.length === 0) return;
+    if (slots.length === 0) return true;
     // From now on the lock can go on only by the journal of this run.
     this.runs.commit?.();
-    this.#wipe(file, head, slots);
+    return this.#wipe(file, head, slots);
   }
 
   /**
@@ -353,23 +359,27 @@ export class GraceMarks {
 
   /**
    * Wipes the marks of dead daemons in these slots; `head` has them. If other daemons have claims on the
-   * file, new owners of the slots may be writing there, so those are kept free meanwhile.
+   * file, new owners of the slots may be writing there, so those are kept free meanwhile. Returns false
+   * when a read or write failed.
    */
-  #wipe(file: LockFile, head: Uint8Array, slots: readonly number[]): void {
+  #wipe(file: LockFile, head: Uint8Array, slots: readonly number[]): boolean {
     const before = file.claim;
     const isAlone = before === "EX" || file.move("EX") >= 0;
-    const isThere = (slot: number) =>
-      this.#calls.read(file.fd, this.#line, slotAt(slot)) === LINE_BYTES &&
-      readNumber(this.#line, 0, LETTER) === readMark(head, slot)?.number;
+    let hasFailed = false;
     const wipe = (slot: number) => {
-      // Another daemon may have left its own there since.
-      if (before === "EX" || isThere(slot)) this.#calls.write(file.fd, this.#line.fill(0), slotAt(slot));
+      if (before !== "EX") {
+        if (this.#calls.read(file.fd, this.#line.fill(0), slotAt(slot)) < 0) hasFailed = true;
+        // Another daemon may have left its own there since.
+        if (readNumber(this.#line, 0, LETTER) !== readMark(head, slot)?.number) return;
+      }
+      if (this.#calls.write(file.fd, this.#line.fill(0), slotAt(slot)) < LINE_BYTES) hasFailed = true;
     };
     for (const slot of slots) {
       if (isAlone) wipe(slot);
       else this.#ledger.whileFree(slot, () => wipe(slot));
     }
     if (isAlone && before !== "EX") file.move(before);
+    return !hasFailed;
   }
 }
 

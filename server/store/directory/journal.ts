@@ -764,30 +764,38 @@ export class Journals implements SessionJournals {
   }
 
   /**
-   * Ends the locks of dead daemons with this token on a name, or its slots that are meant: these are free,
-   * and no daemon continues the locks. Returns who had them.
+   * Ends the locks of dead daemons with this token on a name or its slots: these are free, and no daemon
+   * continues the locks. Returns who had them.
+   *
+   * @param free Frees the files of a lock, before its end is written down. Returns false if they did not keep
+   * it, and then it is left out.
    */
   break(
     { name, token, why }: Breaking,
-    isMeant: (name: string, lock: SavedRequest, run: number | undefined) => boolean,
+    free: (place: SavedPlace, lock: SavedRequest, run: number | undefined) => boolean | Fault,
   ): Party[] | Fault {
+    const refusal = (state: string): Fault => {
+      return { code: "STORE_UNAVAILABLE", message: `Cannot break ${name} now: ${state}` };
+    };
+    const journals = this.#all();
+    if (!journals) return refusal("the journals of other daemons cannot be read");
     const broken: Party[] = [];
-    let isWritten = true;
-    for (const journal of this.#all() ?? []) {
+    let fault: Fault | undefined;
+    for (const journal of journals) {
       const isRead = this.#whileTaking(journal, (write) => {
-        const meant = locksOn(journal, name).filter(([place, { saved }]) =>
-          place.token === token && place.mode !== "NL" && isMeant(place.name, saved, journal.run?.run)
-        );
-        for (const [place, found] of meant) {
+        for (const [place, found] of locksOn(journal, name)) {
+          if (fault || place.token !== token || place.mode === "NL") continue;
+          const freed = free(place, found.saved, journal.run?.run);
+          if (typeof freed === "object") fault = freed;
+          if (freed !== true) continue;
           const entry = moved({ ...found.saved, brokenWhy: why }, -journal.setMs);
-          isWritten &&= write([[found.id, found.lock, entry]]);
+          if (!write([[found.id, found.lock, entry]])) fault = refusal("there is no room to write it down");
           broken.push(partyAt(place, found));
         }
       });
-      isWritten &&= isRead;
+      if (!isRead) fault ??= refusal("a journal cannot be read, or another daemon writes it");
     }
-    const message = "Cannot break the lock: there is no room to write it down, or another daemon writes now";
-    return isWritten ? distinct(broken) : { code: "STORE_UNAVAILABLE", message };
+    return fault ?? distinct(broken);
   }
 
   take(

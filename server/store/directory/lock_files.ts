@@ -548,19 +548,26 @@ export function claimRange(mode: Exclude<Mode, "NL">, ownByte: number): ByteRang
  * number when the kernel cannot tell.
  */
 export function lockedByOthers(calls: FileCalls, fd: number): Mode | number {
-  const finds = (type: typeof LOCK_READ | typeof LOCK_WRITE, start: number, length: number) => {
-    return calls.conflicting(fd, type, start, length);
-  };
-  const any = finds(LOCK_WRITE, 0, LOCK_TO_END);
+  const any = calls.conflicting(fd, LOCK_WRITE, 0, LOCK_TO_END);
   if (any < 0) return any;
   if (any === LOCK_UNLOCK) return "NL";
-  if (finds(LOCK_READ, GATE, 1) === LOCK_WRITE) return "EX";
+  for (const { mode, type, start, length, finds } of PROBES) {
+    const found = calls.conflicting(fd, type, start, length);
+    if (found < 0) return found;
+    if (found === finds) return mode;
+  }
+  return "CR";
+}
+
+/** The queries that show a mode above CR, strongest first, and the type of lock that they then find. */
+const PROBES = [
+  { mode: "EX", type: LOCK_READ, start: GATE, length: 1, finds: LOCK_WRITE },
   // PW locks the first byte of the field with all others. That a CW claim takes this very byte never happens
   // in practice.
-  if (finds(LOCK_READ, FIELD, 1) === LOCK_WRITE) return "PW";
-  if (finds(LOCK_READ, FIELD, FIELD_LENGTH) === LOCK_WRITE) return "CW";
-  return finds(LOCK_WRITE, FIELD, FIELD_LENGTH) === LOCK_READ ? "PR" : "CR";
-}
+  { mode: "PW", type: LOCK_READ, start: FIELD, length: 1, finds: LOCK_WRITE },
+  { mode: "CW", type: LOCK_READ, start: FIELD, length: FIELD_LENGTH, finds: LOCK_WRITE },
+  { mode: "PR", type: LOCK_WRITE, start: FIELD, length: FIELD_LENGTH, finds: LOCK_READ },
+] as const;
 
 /** Longest file name that Linux file systems take, in bytes (`NAME_MAX`, limits.h). */
 export const FILE_NAME_BYTES_MAX = 255;

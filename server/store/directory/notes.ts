@@ -29,6 +29,9 @@ const HASHES = 2 ** 32;
 const STATES = ["V", "U", "I"] as const;
 type State = typeof STATES[number];
 
+/** The lock for which a value is read; `valueOpen`: it has set that value, before a restart. */
+export type ValueReader = { readonly mode: Mode; readonly valueOpen?: boolean };
+
 /**
  * The value block of a lock file: up to 1 KiB of text that a holder of PW or EX leaves for later holders (an
  * idea of OpenVMS' `$ENQ`, LKSB value block). It begins at {@link VALUE_AT}, after the lines and the holder
@@ -53,24 +56,25 @@ export class ValueBlocks {
   }
 
   /**
-   * Returns the value of a file that should have one, for a new grant in `mode`; undefined when none can be
-   * read. The first holder that keeps writers out marks the value of a dead one as invalid. `isWriting` tells
-   * the others whether there is a writer at another daemon.
+   * Returns the value of a file that should have one; undefined when it is damaged. The first holder that
+   * keeps writers out marks the value of a dead one as invalid. `isWriting` tells the others whether there is
+   * a writer at another daemon. Throws a TokenError.
    */
-  read(file: LockFile, mode: Mode, isWriting: () => boolean): ValueBlock | undefined {
+  read(file: LockFile, { mode, valueOpen }: ValueReader, isWriting: () => boolean): ValueBlock | undefined {
     const found = this.look(file.fd);
+    if (typeof found === "number") throw new TokenError(`Cannot read ${file.path}: ${errnoText(-found)}`);
     if (!found) return undefined;
     const { text, state, number } = found;
-    if (state !== "U" || this.#open.has(file)) return { text, valid: state !== "I" };
+    if (state !== "U" || valueOpen || this.#open.has(file)) return { text, valid: state !== "I" };
     if (covers("CR", mode)) return { text, valid: isWriting() };
     this.#writeLine(file, "I", number);
     return { text, valid: false };
   }
 
-  /** Returns what is in a file, which needs no lock. */
-  look(fd: number): { readonly text: string; readonly state: State; readonly number: number } | undefined {
-    this.#block.fill(0);
-    if (this.#calls.read(fd, this.#block, VALUE_AT) < LINE_BYTES) return undefined;
+  /** Returns what is in a file, which needs no lock; or a negative error number. */
+  look(fd: number): Readonly<{ text: string; state: State; number: number }> | undefined | number {
+    const count = this.#calls.read(fd, this.#block.fill(0), VALUE_AT);
+    if (count < 0) return count;
     const state = STATES.find((letter) => readNumber(this.#block, 0, letter) >= 0);
     if (!state) return undefined;
     const number = readNumber(this.#block, 0, state);

@@ -7,12 +7,12 @@
  */
 import type { Fault } from "../../../../client/protocol/codes.ts";
 import type { Party } from "../../../../client/protocol/messages.ts";
-import { ERRNO, lockRefused } from "../../../../ffi/errno.ts";
+import { ERRNO, errnoText, lockRefused } from "../../../../ffi/errno.ts";
 import type { FileCalls } from "../../../../ffi/file_calls.ts";
 import { type Admission, TRY_ADMISSION_MS } from "../../../lock/claims.ts";
 import { compatible, covers, MODE_BIT, union as unionOf } from "../../../lock/mode.ts";
 import type { LeftName } from "../../store.ts";
-import { hasToken, LocalClaims, NFS_TURNS } from "../claims.ts";
+import { LocalClaims, NFS_TURNS } from "../claims.ts";
 import { entriesOf, type Entry, Journals, slotsOfJournals, type TakenSession } from "../journal.ts";
 import { type Breaking, slotOf, type Slots } from "../grace_marks.ts";
 import { Ledger, LedgerBusyError, LedgerError } from "../ledger.ts";
@@ -150,7 +150,9 @@ export class ClaimHost {
         this.#files.discard(operation.name);
         return DONE;
       default: {
-        if (!this.#isDeleted(operation, now)) {
+        const isDeleted = this.#isDeleted(operation, now);
+        if (typeof isDeleted === "object") return { type: "refused", refusal: isDeleted };
+        if (!isDeleted) {
           const answer = this.#performOnClaim(operation, now);
           const file = this.#files.get(operation.name);
           if (!file || !this.#calls.isBroken(file.fd)) return answer;
@@ -162,14 +164,18 @@ export class ClaimHost {
   }
 
   /** Whether the file of a standing claim has lost its name. `LocalClaims` checks that for each new claim. */
-  #isDeleted({ op, name }: ClaimOperation, now: number): boolean {
+  #isDeleted({ op, name }: ClaimOperation, now: number): boolean | Fault {
     const file = this.#files.get(name);
     if (!file || file.claim === "NL") return false;
     // A claim that is handed on all the time needs no beats, and so gets no `check`.
     const isDue = op === "admit" && now >= Math.max(file.claimedMs, file.checkedMs) + TIDY_INTERVAL_MS;
     if (!isDue && op !== "check" && op !== "verify") return false;
+    const links = this.#calls.links(file.fd);
+    if (links < 0) {
+      return { code: "STORE_UNAVAILABLE", message: `Cannot look up ${file.path}: ${errnoText(-links)}` };
+    }
     file.checkedMs = now;
-    return this.#calls.links(file.fd) === 0;
+    return links === 0;
   }
 
   #performOnClaim(operation: ClaimOperation, now: number): Answer {
@@ -217,8 +223,8 @@ export class ClaimHost {
         return refusal ? { type: "refused", refusal } : DONE;
       }
       case "verify": {
-        const held = file !== undefined && covers(file.claim, operation.mode) &&
-          hasToken(this.#calls, file, operation);
+        const held = this.#claims.verdict(name, operation);
+        if (typeof held === "object") return { type: "refused", refusal: held };
         return { type: "verified", held, provenMs: file ? this.#calls.provenMs(file.fd) : -Infinity };
       }
     }
@@ -267,17 +273,21 @@ export class ClaimHost {
   #break(breaking: Breaking, now: number): readonly Party[] | Fault {
     const { name, token } = breaking;
     const broken = this.#journals.break(breaking, (meant, { places }, run) => {
-      if (!this.#claims.wipeMarksOf({ name: meant, token }, run, now)) return false;
+      if (meant.mode !== "EX") return false;
+      let isFreed = false;
       for (const place of places) {
-        if (place.name !== meant && place.mode === "EX") this.#claims.wipeMarksOf(place, run, now);
+        const wiped = place.mode === "EX" && this.#claims.wipeMarksOf(place, run, now);
+        if (typeof wiped === "object") return wiped;
+        isFreed ||= wiped;
       }
-      return true;
+      return isFreed;
     });
     if ("code" in broken || broken.length > 0) return broken;
     // No journal has a lock that its daemon lost, or granted just before its death.
     const { holder, fault } = this.#claims.outside(name);
-    const isBroken = holder?.token === token && this.#claims.wipeMarksOf(breaking, undefined, now);
-    return isBroken ? [holder] : fault ?? [];
+    if (holder?.token !== token) return fault ?? [];
+    const wiped = this.#claims.wipeMarksOf(breaking, undefined, now);
+    return wiped === true ? [holder] : wiped || [];
   }
 
   #save({ entries, isWhole, continued = [] }: Extract<Operation, { op: "save" }>): Answer {

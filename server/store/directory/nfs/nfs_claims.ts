@@ -551,6 +551,7 @@ export class NfsClaims implements Arbiter {
     this.#send(claim, { op: "verify", name, mode, token }, (found, then) => {
       // Its time is over.
       if (found.type === "done") return;
+      if (found.type === "refused") return finish(found.refusal, then);
       if (found.type !== "verified") return finish(false, then);
       claim.provenMs = Math.max(claim.provenMs, found.provenMs);
       finish(found.held, then);

@@ -3,6 +3,7 @@ import { deepEqual, equal, ok, throws } from "node:assert/strict";
 import { existsSync } from "node:fs";
 import { ERRNO } from "../../../../../ffi/errno.ts";
 import { emptyStatus, type FileCalls, LOCK_TO_END, LOCK_WRITE } from "../../../../../ffi/file_calls.ts";
+import type { Fault } from "../../../../../client/protocol/codes.ts";
 import { LIFE_MS_MAX } from "../../../../../client/protocol/limits.ts";
 import { type Mode, MODES } from "../../../../../client/protocol/modes.ts";
 import { nameState } from "../../../../../server/lock/answers.ts";
@@ -15,6 +16,7 @@ import { PRIVATE_DIRECTORY } from "../../../../../server/store/directory/lock_fi
 import { SEARCHES_MAX } from "../../../../../server/store/directory/nfs/nfs_claims.ts";
 import { secretOf } from "../../../../../server/store/directory/saved_sessions.ts";
 import { MARK_SLOTS } from "../../../../../server/store/directory/record.ts";
+import type { Adopted } from "../../../../../server/store/store.ts";
 import { FaultyFiles } from "../../../../support/faulty_files.ts";
 import { forgetfulFiles } from "../../../../support/forgetful_files.ts";
 import { forwarded } from "../../../../support/inline_courier.ts";
@@ -1175,6 +1177,147 @@ onEach("[P-44] a break after a death frees a path and all names, also beside a l
     deepEqual(broke(bench, other, "a", one.grants("a")[0]!.token), ["g"]);
     acquire(other, "h");
   }
+});
+
+/**
+ * Plays a scenario once for each file call that a daemon makes after `begin`: with that call failing, and
+ * with all from it on.
+ */
+function withEachFailure(
+  saves: BenchOptions,
+  play: (bench: StoreBench, faulty: BenchOptions, failure: { begin(): void; end(): void }) => void,
+): void {
+  for (const times of sampleOf([1, Infinity])) {
+    for (let from = 1, hasFailed = true; hasFailed; from++) {
+      using bench = new StoreBench();
+      let files!: FaultyFiles;
+      try {
+        play(bench, { ...saves, wrap: (calls) => files = new FaultyFiles(calls) }, {
+          begin: () => files.fail({ errno: ERRNO.ENOMEM, from, times }),
+          end: () => files.heal(),
+        });
+      } catch (cause) {
+        throw new Error(`${times} calls from number ${from} on have failed`, { cause });
+      }
+      hasFailed = files.failed > 0;
+      ok(hasFailed || from > 1, "the scenario makes a call");
+    }
+  }
+}
+
+onEach("[P-44] whichever call fails, a break frees all names, or is refused and can be repeated", (saves) => {
+  withEachFailure(saves, (bench, faulty, failure) => {
+    const [one, other] = [bench.daemon(saves), bench.daemon(faulty)];
+    const names = ["a", "b"];
+    one.grant(1, "NL", GRACED);
+    one.store.acquire({ session: "g" as SessionId, request: 2, names, mode: "EX", waitMs: 0 }, bench.nowMs);
+    one.work();
+    one.kill();
+    const { token } = one.grants("a")[0]!;
+    failure.begin();
+    const answer = broke(bench, other, "a", token);
+    failure.end();
+    bench.pass(1_000);
+    if (answer === "STORE_UNAVAILABLE") broke(bench, other, "a", token);
+    else deepEqual(answer, ["g"]);
+    for (const [index, name] of names.entries()) other.grant(1 + index, "EX", { name });
+    deepEqual(other.adopt("g")?.lost.map(({ lock }) => lock), [2]);
+  });
+});
+
+onEach("[P-58] whichever call fails, verify neither ends a lock nor vouches for a deleted file", (saves) => {
+  for (const isDeleted of [false, true]) {
+    withEachFailure(saves, (bench, faulty, failure) => {
+      const daemon = bench.daemon(faulty);
+      const token = daemon.grant(1, "EX");
+      if (isDeleted) Deno.removeSync(bench.path("x.lck"));
+      failure.begin();
+      const answer = daemon.verified(1);
+      failure.end();
+      equal(answer ?? daemon.verified(1), isDeleted ? undefined : token);
+    });
+  }
+});
+
+onEach(
+  "[I-18] whichever call fails, a session goes on with its lock, at once or at the next try",
+  (saves) => {
+    withEachFailure(saves, (bench, faulty, failure) => {
+      const [one, other] = [bench.daemon(saves), bench.daemon(faulty)];
+      const token = one.grant(1, "EX", GRACED);
+      one.kill();
+      let answer: Adopted | Fault | undefined;
+      failure.begin();
+      other.store.adoptSession("g" as SessionId, { isProven: () => true }, (found) => answer = found);
+      other.work();
+      failure.end();
+      bench.pass(1_001);
+      deepEqual((answer && "code" in answer ? other.adopt("g") : answer)?.lost, []);
+      equal(other.verified(1, "g"), token);
+    });
+  },
+);
+
+onEach("[I-2] whichever call fails, a lock does not go on after another has had its name", (saves) => {
+  for (const [mode, next] of [["PR", "EX"], ["EX", "PR"]] as const) {
+    withEachFailure(saves, (bench, faulty, failure) => {
+      const [one, other] = [bench.daemon(saves), bench.daemon(faulty)];
+      one.grant(1, mode, GRACED);
+      one.kill();
+      equal(other.refusal(1, next), "BUSY");
+      bench.pass(GRACE_MS + 1);
+      failure.begin();
+      other.acquire(2, next);
+      failure.end();
+      if (!other.holds(2)) other.grant(3, next);
+      other.kill();
+      deepEqual(bench.daemon(saves).adopt("g")?.lost.map(({ lock }) => lock), [1]);
+    });
+  }
+});
+
+Deno.test("[P-44] on NFS a break outlasts the try of a waiter, and is refused while the file stays busy", () => {
+  using bench = new StoreBench();
+  let files!: FaultyFiles;
+  const one = bench.daemon(SAVES.NFS);
+  const other = bench.daemon({ ...SAVES.NFS, wrap: (calls) => files = new FaultyFiles(calls) });
+  const token = one.grant(1, "EX", GRACED);
+  one.kill();
+  bench.pass(1);
+  for (const [times, answer] of [[10, "STORE_UNAVAILABLE"], [4, ["g"]]] as const) {
+    // The first lock is that of the journal.
+    files.fail({ errno: ERRNO.EAGAIN, kind: "tryLock", from: 2, times });
+    deepEqual(broke(bench, other, "x", token), answer);
+  }
+});
+
+onEach("[P-40] whichever call fails, who tells the mode at another daemon, or is refused", (saves) => {
+  withEachFailure(saves, (bench, faulty, failure) => {
+    const [one, other] = [bench.daemon(saves), bench.daemon(faulty)];
+    one.grant(1, "EX");
+    failure.begin();
+    other.store.who("s" as SessionId, 1, "x", bench.nowMs);
+    other.work();
+    failure.end();
+    const answer = other.effects.pop();
+    if (answer?.type === "refused") equal(answer.code, "STORE_UNAVAILABLE");
+    else equal(answer?.type === "described" && answer.outside, "EX");
+  });
+});
+
+onEach("[P-59] whichever call fails, a grant has the value of its name", (saves) => {
+  withEachFailure(saves, (bench, faulty, failure) => {
+    const [one, other] = [bench.daemon(saves), bench.daemon(faulty)];
+    one.grant(1, "EX");
+    one.store.setValue({ session: "s" as SessionId, request: 2, lock: 1, value: "done" });
+    one.work();
+    one.release(1);
+    failure.begin();
+    const answer = other.acquire(1, "EX");
+    failure.end();
+    if (answer?.type === "refused") equal(answer.code, "STORE_UNAVAILABLE");
+    else deepEqual(other.store.blockOf("s" as SessionId, 1), { text: "done", valid: true });
+  });
 });
 
 onEach("[P-40] [H-53] who has a lock with a long grace is known though its daemon ends at once", (saves) => {
