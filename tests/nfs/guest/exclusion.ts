@@ -4,7 +4,7 @@
  *
  * @module
  */
-import { deepEqual, equal, match, ok } from "node:assert/strict";
+import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { connect, LockTimeoutError, type Party } from "../../../client/mod.ts";
 import { NFS_RETRY_MS_MAX } from "../../../server/store/directory/claims.ts";
 import { storeSuite } from "../../conformance/store_suite.ts";
@@ -14,6 +14,7 @@ import { randomFrom } from "../../support/random.ts";
 import { severalDaemonsSuite } from "../../support/several_daemons_suite.ts";
 import { DirectoryStage } from "../../support/store_stage.ts";
 import { StormClient, StormDaemons } from "../../support/storm.ts";
+import { runTool } from "../../support/tools.ts";
 import { twoHosts } from "./holds.ts";
 import { exportedDirectory, type Host, mountOf, startOn } from "./stage.ts";
 
@@ -89,6 +90,31 @@ Deno.test("[P-26] [P-40] [P-57] who, explain and blockedBy name a holder at the 
   const metrics = await (await fetch(`http://127.0.0.1:${other.httpPort}/metrics`)).text();
   match(metrics, /^distrilock_store_operations_total\{operation="lock",result="refused"\} [1-9]/m);
   match(metrics, /^distrilock_store_operation_seconds_count\{operation="read"\} [1-9]/m);
+});
+
+Deno.test("[I-1] [I-2] the clean-up of nfs.md removes only old files of free names, and tokens go on", async () => {
+  await using hosts = await twoHosts();
+  const { a, b, directory } = hosts;
+  await using _held = await a.acquire("held");
+  await using _shared = await a.acquire("shared", { mode: "CR" });
+  const free = await a.acquire("free");
+  await free.release();
+  await a.request("recent", () => {});
+  await eventually("the release at the server", async () => (await b.who("free")).outside === null);
+  // Their notes would make the files young again.
+  for (const name of ["held", "shared"]) {
+    await eventually("the note of the holder", async () => (await b.who(name)).outsideHolder);
+  }
+  const path = mountOf("b") + directory;
+  for (const name of ["held", "shared", "free"]) Deno.utimeSync(`${path}/${name}.lck`, 0, 0);
+  const page = Deno.readTextFileSync(new URL("../../../docs/nfs.md", import.meta.url));
+  const [command] = /^find \/srv\/locks.*/m.exec(page)!;
+  equal((await runTool("sh", ["-c", command.replace("/srv/locks", path)]))?.code, 0);
+  const files = [...Deno.readDirSync(path)].map(({ name }) => name).filter((name) => name.endsWith(".lck"));
+  deepEqual(files.sort(), ["held.lck", "recent.lck", "shared.lck"]);
+  await using next = await b.acquire("free");
+  ok(next.token > free.token);
+  await rejects(a.acquire("free", { wait: 1_000 }), LockTimeoutError);
 });
 
 Deno.test("[I-1] [I-2] [P-22] no storm of clients at two hosts, with daemons killed and connections cut, makes two conflicting locks", async () => {

@@ -66,6 +66,8 @@ export interface TwoHosts extends AsyncDisposable {
   /** At the daemon of host B. */
   readonly b: Client;
   readonly beliefs: Beliefs;
+  /** The path below each mount. */
+  readonly directory: string;
 }
 
 /** Starts them. */
@@ -77,7 +79,15 @@ export async function twoHosts(ofA: ConnectOptions = {}): Promise<TwoHosts> {
   const a = started.use(await connect(one.url, { name: "a", ...ofA }));
   const b = started.use(await connect(other.url, { name: "b" }));
   const all = started.move();
-  return { one, other, a, b, beliefs: new Beliefs(), [Symbol.asyncDispose]: () => all.disposeAsync() };
+  return {
+    one,
+    other,
+    a,
+    b,
+    directory,
+    beliefs: new Beliefs(),
+    [Symbol.asyncDispose]: () => all.disposeAsync(),
+  };
 }
 
 /** What came of asking for a lock: `granted`, or the code of the refusal. */

@@ -2022,6 +2022,17 @@ Deno.test("[I-18] a journal that cannot be replaced for want of an inode does no
   ok(other.verified(1, "g"));
 });
 
+Deno.test("a secret that cannot be read now is not replaced", () => {
+  using bench = new StoreBench();
+  const secret = secretOf(bench.libc, bench.directory);
+  for (const kind of ["open", "read"] as const) {
+    const calls = new FaultyFiles(bench.libc);
+    calls.fail({ kind, errno: ERRNO.EIO });
+    throws(() => secretOf(calls, bench.directory), /Cannot read .*secret: EIO/);
+    deepEqual(secretOf(calls, bench.directory), secret);
+  }
+});
+
 Deno.test("a secret that was not written whole is replaced", () => {
   using bench = new StoreBench();
   Deno.writeFileSync(bench.path(`${PRIVATE_DIRECTORY}/secret`), new Uint8Array());
