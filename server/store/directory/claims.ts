@@ -131,6 +131,8 @@ export class LocalClaims implements Claims {
   readonly #settleTask: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.settleSome(now) };
   /** Unused claims that are released in steps. */
   readonly #unsettled: LockFile[] = [];
+  /** Files whose claim or grace mark is too strong, since a call has failed. */
+  readonly #tooStrong = new Set<LockFile>();
   /** Files whose holders want to know when others wait. */
   readonly #yielding = new Set<LockFile>();
   readonly #yieldTask: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#tellYielding(now) };
@@ -385,6 +387,18 @@ export class LocalClaims implements Claims {
     if (union === "NL") file.idleMs = Math.max(file.idleMs, now);
     else this.#noteHolder(file, now);
     this.#notes.yield(file, union, now);
+    if (this.#host && (file.claim !== union || file.marks.number < 0)) this.#tooStrong.add(file);
+  }
+
+  /** Tries again to weaken the claims and grace marks for which that failed, while their files are open. */
+  protected settleAgain(now: number): void {
+    for (const file of [...this.#tooStrong]) {
+      this.#tooStrong.delete(file);
+      if (file.fd < 0) continue;
+      // Only the lock table knows what is held by now.
+      if (file.claim !== "NL") this.#host?.retry(file.name, now);
+      else if (this.#marks.weaken(file, "NL") && file.marks.number < 0) this.#tooStrong.add(file);
+    }
   }
 
   /** Tells holders that want to know it that another daemon waits for their lock: once for each wait. */
@@ -423,8 +437,9 @@ export class LocalClaims implements Claims {
     const file = this.#files.get(name);
     assert(file && covers(file.claim, "PW"), "a value is set under a claim that keeps other writers out");
     try {
-      this.#values.write(file, text);
       this.#tokens.markValue(file, "set");
+      // Last, so that a refusal leaves the old value.
+      this.#values.write(file, text);
       return undefined;
     } catch (error) {
       if (error instanceof TokenError) return { code: "STORE_UNAVAILABLE", message: error.message };
@@ -807,6 +822,7 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
     const { sole } = this.#options;
     const lost = this.#ledger.look() ? this.#files.giveUpAll() : sole ? [] : this.#files.giveUpDeleted();
     for (const name of lost) this.#host.lose(name, now);
+    this.settleAgain(now);
     for (const fileName of this.#unswept.splice(0)) this.sweep(fileName);
     this.#listSome();
     this.#closeIdle(now);

@@ -236,12 +236,12 @@ export class DirectoryStore extends LockTable implements Store {
   }
 
   override break(command: Break, now: number): void {
-    // The break of a lock that is held here does not wait for the file server. Nor does it need the journals
-    // if no other lock can have its token.
-    const [held] = toBreak(this.resources, command.name, command.token).meant;
-    const isOnly = held?.mode === "EX" && held.resource.name === command.name;
-    if (isOnly || (held && this.guarantee === "nfs")) return super.break(command, now);
-    this.#arbiter.break(command, now, (left, then) => super.break(command, then, left));
+    // The break of a lock that is held here neither waits for the file server, nor fails with the journals.
+    const isHere = toBreak(this.resources, command.name, command.token).meant.length > 0;
+    if (isHere && this.guarantee === "nfs") return super.break(command, now);
+    this.#arbiter.break(command, now, (left, then) => {
+      super.break(command, then, isHere && "code" in left ? [] : left);
+    });
   }
 
   protected override changed(request: LockRequest): void {

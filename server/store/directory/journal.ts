@@ -911,7 +911,8 @@ export class Journals implements SessionJournals {
       if (!this.#reserve(this.#fd, this.#bytes, entries) || !this.#reserve(journal.fd, size, ends)) {
         result = "there is no room to write down its locks here";
       } else if (proceed(taken)) {
-        write(ends);
+        // If only this daemon knows of the ends, it still wipes the old grace marks at a release.
+        if (!write(ends)) this.#readLines(journal, ends.map(lineOf).join(""));
         result = [...taken.keys()];
       }
     }, waitMs);

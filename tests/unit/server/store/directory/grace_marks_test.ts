@@ -436,12 +436,12 @@ Deno.test("[I-12] a mark that could not be wiped delays others once, its daemon 
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(), bench.daemon()];
   one.grant(1, "EX", GRACED);
-  one.calls.fail({ errno: ERRNO.EIO, kind: "write" });
+  one.calls.fail({ errno: ERRNO.EIO, kind: "write", times: Infinity });
   one.release(1, "g");
-  one.calls.heal();
   const [left] = marks(bench);
   equal(left?.mode, "EX");
   ok(waitedOut(waited(bench, other, 1, "EX")));
+  one.calls.heal();
   other.release(1);
   one.grant(2, "EX", GRACED);
   notDeepEqual(marks(bench), [left]);

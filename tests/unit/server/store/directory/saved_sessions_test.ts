@@ -17,7 +17,7 @@ import { SEARCHES_MAX } from "../../../../../server/store/directory/nfs/nfs_clai
 import { secretOf } from "../../../../../server/store/directory/saved_sessions.ts";
 import { MARK_SLOTS } from "../../../../../server/store/directory/record.ts";
 import type { Adopted } from "../../../../../server/store/store.ts";
-import { FaultyFiles } from "../../../../support/faulty_files.ts";
+import { type CallKind, FaultyFiles } from "../../../../support/faulty_files.ts";
 import { forgetfulFiles } from "../../../../support/forgetful_files.ts";
 import { forwarded } from "../../../../support/inline_courier.ts";
 import { friends } from "../../../../support/lock_model_parts.ts";
@@ -1185,7 +1185,11 @@ onEach("[P-44] a break after a death frees a path and all names, also beside a l
  */
 function withEachFailure(
   saves: BenchOptions,
-  play: (bench: StoreBench, faulty: BenchOptions, failure: { begin(): void; end(): void }) => void,
+  play: (
+    bench: StoreBench,
+    faulty: BenchOptions,
+    failure: { begin(kind?: CallKind): void; end(): void },
+  ) => void,
 ): void {
   for (const times of sampleOf([1, Infinity])) {
     for (let from = 1, hasFailed = true; hasFailed; from++) {
@@ -1193,7 +1197,7 @@ function withEachFailure(
       let files!: FaultyFiles;
       try {
         play(bench, { ...saves, wrap: (calls) => files = new FaultyFiles(calls) }, {
-          begin: () => files.fail({ errno: ERRNO.ENOMEM, from, times }),
+          begin: (kind) => files.fail({ errno: ERRNO.ENOMEM, from, times, ...kind && { kind } }),
           end: () => files.heal(),
         });
       } catch (cause) {
@@ -1289,6 +1293,70 @@ Deno.test("[P-44] on NFS a break outlasts the try of a waiter, and is refused wh
     files.fail({ errno: ERRNO.EAGAIN, kind: "tryLock", from: 2, times });
     deepEqual(broke(bench, other, "x", token), answer);
   }
+});
+
+onEach("[P-44] whichever call fails, a shared lock of this daemon is broken", (saves) => {
+  withEachFailure(saves, (bench, faulty, failure) => {
+    const daemon = bench.daemon(faulty);
+    const token = daemon.grant(1, "PR");
+    failure.begin();
+    deepEqual(broke(bench, daemon, "x", token), ["s"]);
+    failure.end();
+  });
+});
+
+Deno.test("[I-15] whichever write fails at a resume, the lock ends with its release", () => {
+  withEachFailure({ saves: true }, (bench, faulty, failure) => {
+    const [one, other] = [bench.daemon(SAVES.local), bench.daemon(faulty)];
+    one.grant(1, "EX", GRACED);
+    one.kill();
+    failure.begin("write");
+    const adopted = other.adopt("g");
+    failure.end();
+    bench.pass(1_001);
+    ok(adopted ?? other.adopt("g"));
+    other.release(1, "g");
+    const third = bench.daemon(SAVES.local);
+    third.adopt("g");
+    third.grant(1, "EX");
+  });
+});
+
+Deno.test("[I-15] whichever write fails at a release or a conversion down, others get the name after it", () => {
+  for (const isReleased of [true, false]) {
+    withEachFailure({ saves: true }, (bench, faulty, failure) => {
+      const [one, other] = [bench.daemon(faulty), bench.daemon(SAVES.local)];
+      one.grant(1, "EX", GRACED);
+      failure.begin("write");
+      if (isReleased) one.release(1, "g");
+      else convert(bench, one, 1, "PR");
+      bench.pass(1_001);
+      failure.end();
+      bench.pass(1_001);
+      other.grant(1, "PR");
+      other.release(1);
+      equal(other.acquire(2, "EX")?.type, isReleased ? "granted" : "refused");
+    });
+  }
+});
+
+onEach("[P-59] whichever call fails, a value that is refused leaves the old one", (saves) => {
+  withEachFailure(saves, (bench, faulty, failure) => {
+    const daemon = bench.daemon(faulty);
+    const set = (request: number, value: string) => {
+      daemon.store.setValue({ session: "s" as SessionId, request, lock: 1, value });
+      daemon.work();
+      return daemon.effects.at(-1)?.type !== "refused";
+    };
+    daemon.grant(1, "EX");
+    ok(set(2, "old"));
+    failure.begin();
+    const text = set(3, "new") ? "new" : "old";
+    failure.end();
+    daemon.release(1);
+    daemon.grant(4, "EX");
+    deepEqual(daemon.store.blockOf("s" as SessionId, 4), { text, valid: true });
+  });
 });
 
 onEach("[P-40] whichever call fails, who tells the mode at another daemon, or is refused", (saves) => {
