@@ -395,9 +395,10 @@ export class LocalClaims implements Claims {
     for (const file of [...this.#tooStrong]) {
       this.#tooStrong.delete(file);
       if (file.fd < 0) continue;
+      if (file.marks.mode === "NL") this.#marks.weaken(file, "NL");
       // Only the lock table knows what is held by now.
       if (file.claim !== "NL") this.#host?.retry(file.name, now);
-      else if (this.#marks.weaken(file, "NL") && file.marks.number < 0) this.#tooStrong.add(file);
+      if (file.marks.number < 0) this.#tooStrong.add(file);
     }
   }
 
@@ -437,9 +438,10 @@ export class LocalClaims implements Claims {
     const file = this.#files.get(name);
     assert(file && covers(file.claim, "PW"), "a value is set under a claim that keeps other writers out");
     try {
-      this.#tokens.markValue(file, "set");
-      // Last, so that a refusal leaves the old value.
+      // In this order a refusal leaves the old value, or none.
+      const record = this.#tokens.recordOf(file);
       this.#values.write(file, text);
+      this.#tokens.markValue(file, "set", record);
       return undefined;
     } catch (error) {
       if (error instanceof TokenError) return { code: "STORE_UNAVAILABLE", message: error.message };

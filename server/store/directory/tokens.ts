@@ -95,13 +95,18 @@ export class Tokens {
     return number >= this.#ledger.floor && number <= TOKEN_MAX;
   }
 
+  /** Returns the record of a file in which a lock is held. Throws a TokenError. */
+  recordOf(file: LockFile): FileRecord {
+    const record = file.record ?? this.#read(file);
+    if (!record) throw new TokenError(`Cannot read ${file.path}: its token record is gone`);
+    return record;
+  }
+
   /**
    * Records that the file has a value block, or none any more, under a claim that excludes other writers.
    * Throws a TokenError.
    */
-  markValue(file: LockFile, how: "set" | "removed"): void {
-    const record = file.record ?? this.#read(file);
-    if (!record) throw new TokenError(`Cannot read ${file.path}: its token record is gone`);
+  markValue(file: LockFile, how: "set" | "removed", record = this.recordOf(file)): void {
     const { origin: before } = record;
     const origin = (how === "set" ? before.toUpperCase() : before.toLowerCase()) as Origin;
     if (origin === before) return;

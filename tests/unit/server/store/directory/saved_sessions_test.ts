@@ -1323,40 +1323,45 @@ Deno.test("[I-15] whichever write fails at a resume, the lock ends with its rele
 });
 
 Deno.test("[I-15] whichever write fails at a release or a conversion down, others get the name after it", () => {
-  for (const isReleased of [true, false]) {
+  for (const next of ["nothing", "conversion", "reader"]) {
     withEachFailure({ saves: true }, (bench, faulty, failure) => {
       const [one, other] = [bench.daemon(faulty), bench.daemon(SAVES.local)];
       one.grant(1, "EX", GRACED);
       failure.begin("write");
-      if (isReleased) one.release(1, "g");
-      else convert(bench, one, 1, "PR");
+      if (next === "conversion") convert(bench, one, 1, "PR");
+      else one.release(1, "g");
+      if (next === "reader") one.grant(1, "CR");
       bench.pass(1_001);
       failure.end();
       bench.pass(1_001);
       other.grant(1, "PR");
       other.release(1);
-      equal(other.acquire(2, "EX")?.type, isReleased ? "granted" : "refused");
+      equal(other.acquire(2, "EX")?.type, next === "nothing" ? "granted" : "refused");
     });
   }
 });
 
-onEach("[P-59] whichever call fails, a value that is refused leaves the old one", (saves) => {
-  withEachFailure(saves, (bench, faulty, failure) => {
-    const daemon = bench.daemon(faulty);
-    const set = (request: number, value: string) => {
-      daemon.store.setValue({ session: "s" as SessionId, request, lock: 1, value });
-      daemon.work();
-      return daemon.effects.at(-1)?.type !== "refused";
-    };
-    daemon.grant(1, "EX");
-    ok(set(2, "old"));
-    failure.begin();
-    const text = set(3, "new") ? "new" : "old";
-    failure.end();
-    daemon.release(1);
-    daemon.grant(4, "EX");
-    deepEqual(daemon.store.blockOf("s" as SessionId, 4), { text, valid: true });
-  });
+onEach("[P-59] whichever call fails, a value that is refused leaves the old one, or none", (saves) => {
+  for (const old of ["old", ""]) {
+    withEachFailure(saves, (bench, faulty, failure) => {
+      const daemon = bench.daemon(faulty);
+      const set = (lock: number, value: string) => {
+        daemon.store.setValue({ session: "s" as SessionId, request: lock + 1, lock, value });
+        daemon.work();
+        return daemon.effects.at(-1)?.type !== "refused";
+      };
+      daemon.grant(1, "EX");
+      ok(set(1, old));
+      daemon.release(1);
+      daemon.grant(3, "EX");
+      failure.begin();
+      const text = set(3, "new") ? "new" : old;
+      failure.end();
+      daemon.release(3);
+      daemon.grant(5, "EX");
+      deepEqual(daemon.store.blockOf("s" as SessionId, 5), text ? { text, valid: true } : undefined);
+    });
+  }
 });
 
 onEach("[P-40] whichever call fails, who tells the mode at another daemon, or is refused", (saves) => {
