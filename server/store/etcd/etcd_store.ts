@@ -2251,9 +2251,9 @@ export class EtcdStore implements Store {
     return isLeaving || this.#mirror.victims.has(waiter);
   }
 
-  /** Whether the mirror follows the cluster. */
+  /** Whether the mirror follows the cluster, and etcd accepts the user: an open watch outlasts its rights. */
   get available(): boolean {
-    return this.#follower.isFollowing;
+    return this.#follower.isFollowing && !this.#sessions.denied;
   }
 
   get trouble(): string | undefined {
@@ -2323,7 +2323,7 @@ export class EtcdStore implements Store {
       ? timeout
       : now < this.#silentMs && this.available && !this.#sessions.noSpace
       ? tooLate(wanted, `lock ${describeWish(request)}`)
-      : unavailable(wanted, `lock ${describeWish(request)}`, this.#sessions.noSpace);
+      : unavailable(wanted, `lock ${describeWish(request)}`, this.#sessions.denied ?? this.#sessions.noSpace);
     this.#answer(request, refusal);
     if (isLeaving) return;
     this.#withdraw(request, refusal, { grants: false });

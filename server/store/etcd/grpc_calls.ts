@@ -633,6 +633,7 @@ function reasonOf(code: Code, message: string): FaultReason {
   if (code === Code.NotFound && /lease not found/.test(message)) return "lease-gone";
   if (code === Code.OutOfRange && /compacted/.test(message)) return "compacted";
   if (code === Code.Unauthenticated || code === Code.PermissionDenied) return "denied";
+  if (/authentication (failed|is not enabled)|user name is empty/.test(message)) return "denied";
   return "failed";
 }
 

@@ -177,6 +177,9 @@ export interface Resuming {
   readonly account?: string;
 }
 
+/** Pause between the tries of a user whom etcd refuses, in milliseconds: each may cost it a password hash. */
+const DENIED_RETRY_MS = 1_000;
+
 /** The answer to a kick of a session that its client has resumed elsewhere. */
 const IS_ELSEWHERE: Fault = {
   code: "SESSION_GONE",
@@ -197,6 +200,8 @@ export class EtcdSessions {
   answeredMs = -Infinity;
   /** Why the last write was refused, if etcd's database is full. */
   noSpace: EtcdFault | undefined;
+  /** Why etcd refuses this daemon's user, until it accepts a write again. */
+  denied: EtcdFault | undefined;
   readonly #options: EtcdStoreOptions;
   readonly #layout: Layout;
   readonly #work: BackgroundWork;
@@ -299,7 +304,7 @@ export class EtcdSessions {
         if (!(error instanceof EtcdFault)) throw error;
         if (!error.ambiguous && !this.#trying) log.error("etcd.refuses", { error: error.message });
         if (!error.ambiguous && this.#trying?.stage !== "opening") this.#trying = session;
-        if (error.reason === "no-space") this.noSpace = error;
+        this.#noteFault(error);
         await this.#work.rest(attempt);
       }
     }
@@ -489,8 +494,30 @@ export class EtcdSessions {
       if (transaction.then.some((operation) => operation.do === "put")) this.noSpace = undefined;
       return outcome;
     } catch (error) {
-      if (error instanceof EtcdFault && error.reason === "no-space") this.noSpace = error;
+      if (error instanceof EtcdFault) this.#noteFault(error);
       throw error;
+    }
+  }
+
+  #noteFault(fault: EtcdFault): void {
+    if (fault.reason === "no-space") this.noSpace = fault;
+    if (fault.reason !== "denied") return;
+    const isFirst = !this.denied;
+    this.denied = fault;
+    if (isFirst) void this.#work.run(this.#awaitRights());
+  }
+
+  /** Tries a write that changes nothing until etcd accepts it: an unready daemon gets no requests. */
+  async #awaitRights(): Promise<void> {
+    while (!this.#work.isClosed) {
+      try {
+        await this.transact({ when: [], then: [remove(this.#layout.session(""))], otherwise: [] });
+        this.denied = undefined;
+        return;
+      } catch (error) {
+        if (!(error instanceof EtcdFault)) throw error;
+        await this.#work.pause(DENIED_RETRY_MS);
+      }
     }
   }
 

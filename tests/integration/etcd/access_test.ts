@@ -274,6 +274,48 @@ Deno.test({
 });
 
 Deno.test({
+  name: "a daemon whose role or password is taken says why, and is not ready until that is undone",
+  ignore: NO_ETCD !== undefined,
+  async fn() {
+    using directory = temporaryDirectory();
+    const file = `${directory.path}/password`;
+    const [name, role] = ["distrilock", "locks"];
+    Deno.writeTextFileSync(file, "distrilock-secret\n");
+    await using cluster = await EtcdCluster.start({ members: 1, flags: ["--bcrypt-cost", "4"] });
+    await enableUsers(cluster);
+    const flags = ["--etcd", cluster.urls, "--etcd-user", name, "--etcd-password-file", file];
+    await using daemon = await startDaemonProcess(directory.path, flags);
+    const ask = async (path: string, init?: RequestInit) => {
+      const response = await fetch(`http://127.0.0.1:${daemon.httpPort}${path}`, init);
+      return `${response.status} ${await response.text()}`;
+    };
+    const acquire = (wait: number) => {
+      const body = JSON.stringify({ name: "x", mode: "PR", ttl: 60_000, wait });
+      return ask("/v1/locks", { method: "POST", headers: { "content-type": "application/json" }, body });
+    };
+    const readiness = (status: string) =>
+      eventually(`/readyz says ${status}`, async () => (await ask("/readyz")).startsWith(status));
+    const { token } = await askAuth(cluster, "authenticate", { name: "root", password: "root-secret" });
+    const change = (what: string, body: object) => () => askAuth(cluster, `user/${what}`, body, token);
+    const password = (password: string) => change("changepw", { name, password });
+    const cases = [
+      [change("revoke", { name, role }), change("grant", { user: name, role }), /^503 .*permission denied/],
+      [password("changed"), password("distrilock-secret"), /^503 .*authentication failed/],
+    ] as const;
+    match(await acquire(10_000), /^201/);
+    for (const [take, undo, reason] of cases) {
+      await take();
+      match(await acquire(0), /^503/);
+      await readiness("503");
+      match(await acquire(0), reason);
+      await undo();
+      await readiness("200");
+      match(await acquire(10_000), /^201/);
+    }
+  },
+});
+
+Deno.test({
   name: "an idle daemon whose token has run out follows etcd again after its watch was cut",
   ignore: NO_ETCD !== undefined,
   async fn() {
