@@ -128,7 +128,7 @@ import {
   tooLate,
   unavailable,
 } from "./requests.ts";
-import { ANSWER_MS, CANNOT_RESUME, type EtcdSession, EtcdSessions, type Resuming } from "./sessions.ts";
+import { ANSWER_MS, type EtcdSession, EtcdSessions, type Resuming } from "./sessions.ts";
 import { type Guard, type Promotion, Transactions } from "./transactions.ts";
 
 /** Options of an etcd store. */
@@ -1466,25 +1466,27 @@ export class EtcdStore implements Store {
 
   async #adopt(id: SessionId, client: Resuming): Promise<Adopted | undefined | Fault> {
     for (let waitedMs = 0; !this.available; waitedMs += LOOK_MS) {
-      if (waitedMs >= FOLLOW_MS || this.#work.isClosed) return CANNOT_RESUME;
+      if (waitedMs >= FOLLOW_MS || this.#work.isClosed) return this.#sessions.cannotResume();
       await this.#work.pause(LOOK_MS);
     }
     const session = await this.#sessions.takeOver(id, client);
     if (!session || "code" in session) return session;
-    if (!await this.reached(session.epoch)) return CANNOT_RESUME;
+    if (!await this.reached(session.epoch)) return this.#sessions.cannotResume();
     while (this.#restoreQuota.renewed) await this.#restoreQuota.renewed;
     // A second resume may have been faster.
-    if (this.#sessions.all.has(id)) return CANNOT_RESUME;
+    if (this.#sessions.all.has(id)) return this.#sessions.cannotResume();
     const known = this.#mirror.sessions.get(id);
     if (!known) return undefined;
     // Another daemon has it by now, or it comes back here.
-    if (known.epoch !== session.epoch) return CANNOT_RESUME;
+    if (known.epoch !== session.epoch) return this.#sessions.cannotResume();
     for (const request of known.locks.requests.values()) {
       this.#restore(session, request);
       void this.#restoreQuota.use(request.places.length);
     }
     const stage = await this.#sessions.admit(session);
-    if (stage !== "active") return stage === "over" && !session.isSilent ? undefined : CANNOT_RESUME;
+    if (stage !== "active") {
+      return stage === "over" && !session.isSilent ? undefined : this.#sessions.cannotResume();
+    }
     // The locks that it lost while no daemon had it, if that was recorded.
     const lost: LostLock[] = [];
     for (const key of this.#mirror.notes.get(id) ?? []) {

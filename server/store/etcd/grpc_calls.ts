@@ -381,6 +381,7 @@ class Endpoints {
   readonly #options: ClusterOptions;
   readonly #ended = new AbortController();
   #index = 0;
+  /** Empty if etcd asked for no users at the last login. */
   #token: string | undefined;
   /** The password of the last login. */
   #password: string | undefined;
@@ -389,7 +390,7 @@ class Endpoints {
   constructor(options: ClusterOptions) {
     this.#options = options;
     const interceptors: Interceptor[] = [(next) => (request) => {
-      if (this.#token !== undefined) request.header.set("token", this.#token);
+      if (this.#token) request.header.set("token", this.#token);
       // A member without a connection to its leader then ends the stream, instead of being silent.
       if (request.stream) request.header.set("hasleader", "true");
       return next(request);
@@ -447,7 +448,11 @@ class Endpoints {
     if (!user || (this.#token !== undefined && !again)) return Promise.resolve();
     const enter = async (password: string) => {
       const asked = this.current.auth.authenticate({ name: user.name, password }, { timeoutMs });
-      this.#token = (await asked).token;
+      this.#token = await asked.then(({ token }) => token, (error) => {
+        // Daemons must have their user before authentication is switched on.
+        if (/authentication is not enabled/.test(String(error))) return "";
+        throw error;
+      });
       this.#password = password;
     };
     const login = async () => {
@@ -607,7 +612,7 @@ function isStaleLogin(error: unknown): boolean {
   if (error instanceof EtcdFault) return error.reason === "denied";
   const code = codeOf(error);
   return code === Code.Unauthenticated ||
-    (code === Code.InvalidArgument && /auth store is old/.test(String(error)));
+    (code === Code.InvalidArgument && /auth store is old|user name is empty/.test(String(error)));
 }
 
 /** Makes the fault for a watch that etcd has ended. */
@@ -633,7 +638,7 @@ function reasonOf(code: Code, message: string): FaultReason {
   if (code === Code.NotFound && /lease not found/.test(message)) return "lease-gone";
   if (code === Code.OutOfRange && /compacted/.test(message)) return "compacted";
   if (code === Code.Unauthenticated || code === Code.PermissionDenied) return "denied";
-  if (/authentication (failed|is not enabled)|user name is empty/.test(message)) return "denied";
+  if (/authentication failed|user name is empty/.test(message)) return "denied";
   return "failed";
 }
 

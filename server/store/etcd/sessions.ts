@@ -185,11 +185,6 @@ const IS_ELSEWHERE: Fault = {
   code: "SESSION_GONE",
   message: "Cannot end the session: its client went on at another daemon",
 };
-/** The answer to a resume when etcd is silent. */
-export const CANNOT_RESUME: Fault = {
-  code: "STORE_UNAVAILABLE",
-  message: "Cannot resume the session: etcd does not answer",
-};
 
 /** The sessions of this daemon. */
 export class EtcdSessions {
@@ -247,6 +242,11 @@ export class EtcdSessions {
     return Math.min(this.#leases.nextDueMs, this.#checkDueMs);
   }
 
+  /** Makes the answer to a resume that etcd has refused, or left unanswered. */
+  cannotResume(why = this.denied?.message ?? "etcd does not answer"): Fault {
+    return { code: "STORE_UNAVAILABLE", message: `Cannot resume the session: ${why}` };
+  }
+
   /** Registers a session. It gets a lease at its first command, or at once if it has a grace. */
   open(id: SessionId, client: ClientProfile | undefined, terms: SessionTerms): void {
     const { clock, times: { leaseMs } } = this.#options;
@@ -302,7 +302,8 @@ export class EtcdSessions {
         return this.#renewed(session.lease, aliveMs);
       } catch (error) {
         if (!(error instanceof EtcdFault)) throw error;
-        if (!error.ambiguous && !this.#trying) log.error("etcd.refuses", { error: error.message });
+        const isLogged = this.#trying || error.reason === "denied";
+        if (!error.ambiguous && !isLogged) log.error("etcd.refuses", { error: error.message });
         if (!error.ambiguous && this.#trying?.stage !== "opening") this.#trying = session;
         this.#noteFault(error);
         await this.#work.rest(attempt);
@@ -504,7 +505,9 @@ export class EtcdSessions {
     if (fault.reason !== "denied") return;
     const isFirst = !this.denied;
     this.denied = fault;
-    if (isFirst) void this.#work.run(this.#awaitRights());
+    if (!isFirst) return;
+    this.#options.log.error("etcd.refuses", { error: fault.message });
+    void this.#work.run(this.#awaitRights());
   }
 
   /** Tries a write that changes nothing until etcd accepts it: an unready daemon gets no requests. */
@@ -543,13 +546,13 @@ export class EtcdSessions {
           if (!(error instanceof EtcdFault)) throw error;
         }
       }
-      return CANNOT_RESUME;
+      return this.cannotResume();
     };
     // Several at a time would make each other fail.
     session.record ??= batched(() => this.#work.run(record()));
     const fault = await Promise.race([
       session.record(),
-      this.#work.pause(ANSWER_MS).then(() => CANNOT_RESUME),
+      this.#work.pause(ANSWER_MS).then(() => this.cannotResume()),
     ]);
     // Of thousands that were recorded together only the last is answered with all locks of the session.
     return fault ?? (attempt < session.attempt ? overtaken(attempt, session.attempt) : undefined);
@@ -636,13 +639,13 @@ export class EtcdSessions {
       } catch (error) {
         if (!(error instanceof EtcdFault)) throw error;
         if (error.reason === "lease-gone") return undefined;
-        if (error.reason === "no-space") {
-          return { ...CANNOT_RESUME, message: "Cannot resume the session: etcd's database is full" };
-        }
+        this.#noteFault(error);
+        if (error.reason === "no-space") return this.cannotResume("etcd's database is full");
+        if (error.reason === "denied") break;
         await this.#work.rest(attempt);
       }
     }
-    return CANNOT_RESUME;
+    return this.cannotResume();
   }
 
   /**

@@ -15,6 +15,7 @@ import { startCommand } from "../../support/command.ts";
 import { startDaemon, startDaemonProcess, temporaryDirectory } from "../../support/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../../support/etcd_cluster.ts";
 import { eventually, within } from "../../support/eventually.ts";
+import { connectRaw } from "../../support/raw_peer.ts";
 
 const NO_OPENSSL = missing("openssl", "version");
 const WRITE = { when: [], then: [put("distrilock/k", "v")], otherwise: [] };
@@ -312,6 +313,62 @@ Deno.test({
       await readiness("200");
       match(await acquire(10_000), /^201/);
     }
+  },
+});
+
+Deno.test({
+  name: "a daemon that is first refused at a resume tells the client and its log why",
+  ignore: NO_ETCD !== undefined,
+  async fn() {
+    using directory = temporaryDirectory();
+    const file = `${directory.path}/password`;
+    Deno.writeTextFileSync(file, "distrilock-secret\n");
+    await using cluster = await EtcdCluster.start({ members: 1, flags: ["--bcrypt-cost", "4"] });
+    await enableUsers(cluster);
+    const flags = ["--etcd", cluster.urls, "--etcd-user", "distrilock", "--etcd-password-file", file];
+    await using first = await startDaemonProcess(directory.path, flags);
+    await using second = await startDaemonProcess(directory.path, flags);
+    await eventually("it follows etcd", () => second.log.some(({ event }) => event === "etcd.following"));
+    await using peer = await connectRaw(first, "tcp", { hello: false });
+    const { session, secret } = await peer.ask({ id: 1, op: "hello", version: 1, grace: 60_000 });
+    ok((await peer.ask({ id: 2, op: "acquire", name: "x" })).ok);
+    const { token } = await askAuth(cluster, "authenticate", { name: "root", password: "root-secret" });
+    await askAuth(cluster, "user/revoke", { name: "distrilock", role: "locks" }, token);
+    for (const [id, daemon] of [[3, first], [4, second]] as const) {
+      await using again = await connectRaw(daemon, "tcp", { hello: false });
+      const { error } = await again.ask({ id, op: "hello", version: 1, resume: { session, secret } });
+      match(`${error.code} ${error.message}`, /^STORE_UNAVAILABLE Cannot resume .*permission denied/);
+      const line = await eventually(
+        "it logs",
+        () => daemon.log.find(({ event }) => event === "etcd.refuses"),
+      );
+      match(String(line.error), /permission denied/);
+    }
+  },
+});
+
+Deno.test({
+  name: "a daemon with a user serves while etcd's authentication is switched on, off and on again",
+  ignore: NO_ETCD !== undefined,
+  async fn() {
+    using directory = temporaryDirectory();
+    const file = `${directory.path}/password`;
+    Deno.writeTextFileSync(file, "distrilock-secret\n");
+    await using cluster = await EtcdCluster.start({ members: 1, flags: ["--bcrypt-cost", "4"] });
+    const flags = ["--etcd", cluster.urls, "--etcd-user", "distrilock", "--etcd-password-file", file];
+    await using daemon = await startDaemonProcess(directory.path, flags);
+    await using client = await connect(`distrilock://127.0.0.1:${daemon.tcpPort}`);
+    const held = await client.acquire("held");
+    const disable = async () => {
+      const { token } = await askAuth(cluster, "authenticate", { name: "root", password: "root-secret" });
+      await askAuth(cluster, "disable", {}, token);
+    };
+    for (const change of [() => enableUsers(cluster), disable, () => askAuth(cluster, "enable", {})]) {
+      await change();
+      await (await client.acquire("x")).release();
+      ok(await held.verify());
+    }
+    await held.release();
   },
 });
 
