@@ -50,8 +50,16 @@ import {
   WaitNotes,
   writeHolderNote,
 } from "./notes.ts";
-import { hasValue, HEAD_BYTES, LINE_BYTES, readMode, readNumber, readOrigin } from "./record.ts";
-import { type FileRecord, TokenError, Tokens, type TokenSource } from "./tokens.ts";
+import {
+  hasValue,
+  HEAD_BYTES,
+  LINE_BYTES,
+  LockFileError,
+  readMode,
+  readNumber,
+  readOrigin,
+} from "./record.ts";
+import { type FileRecord, Tokens, type TokenSource } from "./tokens.ts";
 
 /** First retry of a name that other processes hold, in milliseconds. */
 export const RETRY_MS_MIN = 1;
@@ -207,7 +215,7 @@ export class LocalClaims implements Claims {
           ? { code: "STORE_UNAVAILABLE", message: error.message }
           : "outside";
       }
-      if (error instanceof TokenError || error instanceof LedgerError) {
+      if (error instanceof LockFileError || error instanceof LedgerError) {
         return this.#fail(file, before, error.message);
       }
       throw error;
@@ -279,7 +287,7 @@ export class LocalClaims implements Claims {
       // Last, since it may wipe the mark by which the lock could go on later.
       this.#marks.take(file, this.#head, run, place);
     } catch (error) {
-      if (!(error instanceof TokenError)) throw error;
+      if (!(error instanceof LockFileError)) throw error;
       return this.#fail(file, before, error.message);
     }
     if (place.valueOpen) this.#values.goesOn(file);
@@ -304,7 +312,7 @@ export class LocalClaims implements Claims {
       this.#marks.leave(file, this.#head, { mode, graceMs });
       return undefined;
     } catch (error) {
-      if (error instanceof TokenError) return { code: "STORE_UNAVAILABLE", message: error.message };
+      if (error instanceof LockFileError) return { code: "STORE_UNAVAILABLE", message: error.message };
       throw error;
     }
   }
@@ -315,10 +323,10 @@ export class LocalClaims implements Claims {
     return this.#marks.covers(head, run, place.mode) && hasToken(file, head, place);
   }
 
-  /** Reads the head of a file. Throws a TokenError. */
+  /** Reads the head of a file. Throws a LockFileError. */
   #readHead({ fd, path }: LockFile): Uint8Array {
     const bytes = this.#calls.read(fd, this.#head, 0);
-    if (bytes < 0) throw new TokenError(`Cannot read ${path}: ${errnoText(-bytes)}`);
+    if (bytes < 0) throw new LockFileError(`Cannot read ${path}: ${errnoText(-bytes)}`);
     return this.#head.fill(0, bytes);
   }
 
@@ -444,7 +452,7 @@ export class LocalClaims implements Claims {
       this.#tokens.markValue(file, "set", record);
       return undefined;
     } catch (error) {
-      if (error instanceof TokenError) return { code: "STORE_UNAVAILABLE", message: error.message };
+      if (error instanceof LockFileError) return { code: "STORE_UNAVAILABLE", message: error.message };
       throw error;
     }
   }
@@ -459,7 +467,7 @@ export class LocalClaims implements Claims {
       this.#tokens.markValue(file, "removed");
     } catch (error) {
       // The name then has an empty value, and keeps its file.
-      if (!(error instanceof TokenError)) throw error;
+      if (!(error instanceof LockFileError)) throw error;
     }
   }
 
@@ -512,7 +520,7 @@ export class LocalClaims implements Claims {
       const why = refused ? "others keep its file busy" : `${file.path} cannot be written`;
       return { code: "STORE_UNAVAILABLE", message: `Cannot break ${name} now: ${why}` };
     } catch (error) {
-      if (!(error instanceof TokenError)) throw error;
+      if (!(error instanceof LockFileError)) throw error;
       return { code: "STORE_UNAVAILABLE", message: error.message };
     } finally {
       file.move("NL");

@@ -23,8 +23,16 @@ import type { Clock } from "../../base/clock.ts";
 import { compatible, covers, MODE_BIT, union } from "../../lock/mode.ts";
 import type { Ledger } from "./ledger.ts";
 import type { LockFile } from "./lock_files.ts";
-import { HEAD_BYTES, LINE_BYTES, MARK_SLOTS, readMode, readNumber, slotAt, writeLine } from "./record.ts";
-import { TokenError } from "./tokens.ts";
+import {
+  HEAD_BYTES,
+  LINE_BYTES,
+  LockFileError,
+  MARK_SLOTS,
+  readMode,
+  readNumber,
+  slotAt,
+  writeLine,
+} from "./record.ts";
 
 /**
  * Interval in which a daemon that waits for a grace checks whether the mark is still there, in milliseconds.
@@ -131,7 +139,8 @@ export class GraceMarks {
 
   /**
    * Whether the grace of a dead daemon blocks a grant under the present claim on the file; `head` was read
-   * under that claim. The file is then left alone for a while. Expired marks are wiped. Throws a TokenError.
+   * under that claim. The file is then left alone for a while. Expired marks are wiped. Throws a
+   * LockFileError.
    */
   keepOut(file: LockFile, head: Uint8Array, { mode, graceMs }: Wanted, now: number): boolean {
     file.marks.forgetGone(head);
@@ -160,14 +169,14 @@ export class GraceMarks {
     }
     // By a mark that stays, its lock could go on after this grant as if it had never ended.
     if (over.length > 0 && !this.#wipe(file, head, over)) {
-      throw new TokenError(`Cannot write ${file.path}: an expired grace mark has to be wiped`);
+      throw new LockFileError(`Cannot write ${file.path}: an expired grace mark has to be wiped`);
     }
     return waits;
   }
 
   /**
    * Leaves a mark for a grant that is about to be made, unless the present one is sufficient. Throws a
-   * TokenError.
+   * LockFileError.
    */
   leave(file: LockFile, head: Uint8Array, { mode, graceMs }: Wanted): void {
     const { marks } = file;
@@ -180,7 +189,7 @@ export class GraceMarks {
     const written = this.#write(file, marks.mode);
     if (written === LINE_BYTES) return;
     const fault = written < 0 ? errnoText(-written) : "the disk is full";
-    throw new TokenError(`Cannot write ${file.path}: ${fault}`);
+    throw new LockFileError(`Cannot write ${file.path}: ${fault}`);
   }
 
   /**
@@ -232,11 +241,11 @@ export class GraceMarks {
     return true;
   }
 
-  /** Leaves a mark of this daemon for a lock of a dead run that it continues. Throws a TokenError. */
+  /** Leaves a mark of this daemon for a lock of a dead run that it continues. Throws a LockFileError. */
   take(file: LockFile, head: Uint8Array, run: number, wanted: Wanted): void {
     if (wanted.mode === "NL" || file.marks.suffices(wanted)) return;
     if (this.#wouldOverwrite(file, head, run)) {
-      throw new TokenError(`Cannot write ${file.path}: the slot has the mark of a lock that is not over`);
+      throw new LockFileError(`Cannot write ${file.path}: the slot has the mark of a lock that is not over`);
     }
     const slots = ALL_SLOTS.filter((slot) => {
       const mark = readMark(head, slot);

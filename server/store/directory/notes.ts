@@ -19,8 +19,7 @@ import type { Clock } from "../../base/clock.ts";
 import { compatible, covers } from "../../lock/mode.ts";
 import type { Turns } from "./claims.ts";
 import type { LockFile } from "./lock_files.ts";
-import { fnv1a, HEAD_BYTES, LINE_BYTES, readMode, readNumber, writeLine } from "./record.ts";
-import { TokenError } from "./tokens.ts";
+import { fnv1a, HEAD_BYTES, LINE_BYTES, LockFileError, readMode, readNumber, writeLine } from "./record.ts";
 
 /** Offset of the value block, in bytes. */
 export const VALUE_AT = 2560;
@@ -58,11 +57,11 @@ export class ValueBlocks {
   /**
    * Returns the value of a file that should have one; undefined when it is damaged. The first holder that
    * keeps writers out marks the value of a dead one as invalid. `isWriting` tells the others whether there is
-   * a writer at another daemon. Throws a TokenError.
+   * a writer at another daemon. Throws a LockFileError.
    */
   read(file: LockFile, { mode, valueOpen }: ValueReader, isWriting: () => boolean): ValueBlock | undefined {
     const found = this.look(file.fd);
-    if (typeof found === "number") throw new TokenError(`Cannot read ${file.path}: ${errnoText(-found)}`);
+    if (typeof found === "number") throw new LockFileError(`Cannot read ${file.path}: ${errnoText(-found)}`);
     if (!found) return undefined;
     const { text, state, number } = found;
     if (state !== "U" || valueOpen || this.#open.has(file)) return { text, valid: state !== "I" };
@@ -83,7 +82,7 @@ export class ValueBlocks {
     return { text: new TextDecoder("utf-8", { ignoreBOM: true }).decode(bytes), state, number };
   }
 
-  /** Writes a value for a holder that has not released the lock yet. Throws a TokenError. */
+  /** Writes a value for a holder that has not released the lock yet. Throws a LockFileError. */
   write(file: LockFile, text: string): void {
     const bytes = new TextEncoder().encode(text);
     const block = new Uint8Array(LINE_BYTES + bytes.length);
@@ -92,7 +91,7 @@ export class ValueBlocks {
     block.set(bytes, LINE_BYTES);
     const written = this.#calls.write(file.fd, block, VALUE_AT);
     if (written === block.length) return void this.#open.add(file);
-    throw new TokenError(
+    throw new LockFileError(
       `Cannot write ${file.path}: ${written < 0 ? errnoText(-written) : "the disk is full"}`,
     );
   }

@@ -110,3 +110,8 @@ export function fnv1a(bytes: Uint8Array, start: number, end: number): number {
   for (let at = start; at < end; at++) hash = Math.imul(hash ^ (bytes[at] as number), 0x01000193);
   return hash >>> 0;
 }
+
+/** A lock file cannot be read or written; the message says which and why. */
+export class LockFileError extends Error {
+  override readonly name = "LockFileError";
+}

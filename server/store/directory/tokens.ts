@@ -10,12 +10,16 @@ import { errnoText } from "../../../ffi/errno.ts";
 import type { FileCalls } from "../../../ffi/file_calls.ts";
 import { type Ledger, TOKEN_MAX } from "./ledger.ts";
 import type { LockFile, LockFiles } from "./lock_files.ts";
-import { hasValue, LINE_BYTES, type Origin, readMode, readNumber, readOrigin, writeLine } from "./record.ts";
-
-/** A lock file cannot be read or written; the message says which and why. */
-export class TokenError extends Error {
-  override readonly name = "TokenError";
-}
+import {
+  hasValue,
+  LINE_BYTES,
+  LockFileError,
+  type Origin,
+  readMode,
+  readNumber,
+  readOrigin,
+  writeLine,
+} from "./record.ts";
 
 /** The token record of a lock file, and the creator of the file. */
 export interface FileRecord extends TokenRecord {
@@ -54,8 +58,8 @@ export class Tokens {
 
   /**
    * Returns the token for a grant in `mode` under a claim that was just granted. `lines` is the content of
-   * the file, read under that claim. Throws a TokenError, LedgerError or LedgerBusyError, and then no token
-   * is used.
+   * the file, read under that claim. Throws a LockFileError, LedgerError or LedgerBusyError, and then no
+   * token is used.
    *
    * A daemon that has the directory to itself remembers the record, and writes ahead of it, so that most
    * grants of a busy name write nothing. After a restart the unused numbers are skipped.
@@ -95,16 +99,16 @@ export class Tokens {
     return number >= this.#ledger.floor && number <= TOKEN_MAX;
   }
 
-  /** Returns the record of a file in which a lock is held. Throws a TokenError. */
+  /** Returns the record of a file in which a lock is held. Throws a LockFileError. */
   recordOf(file: LockFile): FileRecord {
     const record = file.record ?? this.#read(file);
-    if (!record) throw new TokenError(`Cannot read ${file.path}: its token record is gone`);
+    if (!record) throw new LockFileError(`Cannot read ${file.path}: its token record is gone`);
     return record;
   }
 
   /**
    * Records that the file has a value block, or none any more, under a claim that excludes other writers.
-   * Throws a TokenError.
+   * Throws a LockFileError.
    */
   markValue(file: LockFile, how: "set" | "removed", record = this.recordOf(file)): void {
     const { origin: before } = record;
@@ -129,7 +133,7 @@ export class Tokens {
   #read(file: LockFile): FileRecord | undefined {
     for (let tries = READ_TRIES; tries > 0; tries--) {
       const bytes = this.#calls.read(file.fd, this.#line, 0);
-      if (bytes < 0) throw new TokenError(`Cannot read ${file.path}: ${errnoText(-bytes)}`);
+      if (bytes < 0) throw new LockFileError(`Cannot read ${file.path}: ${errnoText(-bytes)}`);
       if (bytes === 0) return undefined;
       const number = readNumber(this.#line, 0, "T");
       if (bytes === LINE_BYTES && number >= 0) {
@@ -144,7 +148,7 @@ export class Tokens {
     const bytes = this.#files.write(file, this.#line, 0);
     if (bytes === LINE_BYTES) return;
     const fault = bytes < 0 ? errnoText(-bytes) : "the disk is full";
-    throw new TokenError(`Cannot write ${file.path}: ${fault}`);
+    throw new LockFileError(`Cannot write ${file.path}: ${fault}`);
   }
 }
 
