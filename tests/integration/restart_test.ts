@@ -803,3 +803,17 @@ for (const terms of [{ mode: "PR" }, { slots: 3 }]) {
     ok(lost.errors.includes(`Cannot connect to ${home.url}`), lost.errors);
   });
 }
+
+Deno.test("Terraform's lock outlives a killed daemon for its ttl, but no longer than --grace-max", async () => {
+  using directory = temporaryDirectory();
+  await using first = await startDaemonProcess(directory.path, ["--grace-max=20m"]);
+  for (const state of ["short?ttl=600000", "long?ttl=1800000"]) {
+    equal((await new RestPeer(first).ask(`LOCK /terraform/${state}`, { body: { ID: state } })).status, 200);
+  }
+  await using next = await restart(first, directory.path, "SIGKILL");
+  const minutes = async (state: string) => {
+    const { body } = await new RestPeer(next).ask(`GET /v1/names/terraform/${state}`);
+    return Math.round((body.outsideHolder.keptUntil - Date.now()) / 60_000);
+  };
+  deepEqual([await minutes("short"), await minutes("long")], [10, 20]);
+});

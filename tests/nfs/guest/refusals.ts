@@ -64,6 +64,14 @@ Deno.test("[P-50] a daemon does not start on a host that the server takes for an
   }
 });
 
+Deno.test("doctor finds a folder, a link and a pipe in the places of lock files", async () => {
+  const directory = exportedDirectory();
+  const plant = 'cd "$NFS_SRV$0" && mkdir a.lck && ln -s nowhere b.lck && mkfifo c.lck && touch d.lck';
+  await run("sh", "-c", plant, directory);
+  const { text } = await program("host-b", "doctor", "--directory", mountOf("b") + directory);
+  match(text, /3 are no regular files, as [abc]\.lck/);
+});
+
 Deno.test("doctor finds a good mount good, sees a daemon of another host, and the time of the server", async () => {
   const directory = exportedDirectory();
   await using _one = await startOn("a", directory);
