@@ -82,7 +82,7 @@ async function loadAgentCommands(): Promise<readonly Command[]> {
       operands: "",
       summary: "let coding agents claim files and names before they change them",
       about:
-        `Serves one coding agent over the Model Context Protocol, on standard input and output: put it into the settings of the agent. All agents and people that work in the repository see who has claimed what. What an agent has claimed is free when its process ends.
+        `Serves one coding agent over the Model Context Protocol, on standard input and output: put it into the settings of the agent. All agents and people that work in the repository see who has claimed what. What an agent has claimed is free when its process ends; with --server, 30 s after a crash or SIGKILL.
 
 Without --server the claims are in the repository's own .git/distrilock, and no daemon is needed.`,
       options: [...REPOSITORY_OPTIONS, ...serverOptions],

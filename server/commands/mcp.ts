@@ -81,7 +81,7 @@ const RELEASE = {
 /** What a tool hears of its call. */
 type Extra = RequestHandlerExtra<ServerRequest, ServerNotification>;
 
-/** Runs `mcp` until its standard input ends. */
+/** Runs `mcp` until its standard input ends, or a signal comes. */
 export async function serveAgent(words: Words): Promise<void> {
   const repository = findRepository(words);
   const server = new McpServer(
@@ -103,6 +103,8 @@ export async function serveAgent(words: Words): Promise<void> {
     process.stdin.once("close", resolve);
     // The agent has ended before it read an answer.
     process.stdout.on("error", resolve);
+    // Without a farewell a daemon would keep the claims for their grace.
+    for (const signal of ["SIGTERM", "SIGINT", "SIGHUP"]) process.once(signal, resolve);
   });
   await server.connect(new StdioServerTransport());
   await ended;

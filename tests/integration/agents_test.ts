@@ -314,3 +314,18 @@ Deno.test("[I-1] agents that edit the same files never write one together, and n
   deepEqual(edits.slice(0, 3), [6, 6, 6]);
   match(await started[first]!.agent.ask("claims"), /^Nothing is claimed$/m);
 });
+
+Deno.test("an agent's claims at a daemon are free, without a grace, when a signal ends its server", async () => {
+  using repository = newRepository();
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path);
+  await using client = await connect(daemon.url);
+  for (const signal of ["SIGTERM", "SIGINT", "SIGHUP"] as const) {
+    const { agent, pid } = await Agent.start("first", repository.path, "--server", daemon.url);
+    await using _agent = agent;
+    match(await agent.ask("claim", { paths: ["src"], reason: "work" }), /is yours/);
+    equal((await client.who("shop/src")).held.length, 1);
+    Deno.kill(pid, signal);
+    await (await client.acquire("shop/src", { tree: true, wait: 15_000 })).release();
+  }
+});
