@@ -6,6 +6,7 @@
  */
 import { Buffer } from "node:buffer";
 import { connect, isIP, type Socket } from "node:net";
+import process from "node:process";
 import type { Duplex } from "node:stream";
 import { connect as connectTls } from "node:tls";
 import { LineFrames } from "../protocol/frames.ts";
@@ -60,6 +61,9 @@ export function socketOpener(
       return connection;
     };
     return (events) => open(new DenoTlsStream(secure), "connect", events, signal);
+  }
+  if (isIP(host) !== 0 && /^1\.[0-3]\./.test(process.versions.bun ?? "")) {
+    throw unsupported("Bun before 1.4 may take any host's certificate for an IP address; want a host name");
   }
   // An IP address is no server name (RFC 6066 section 3): the certificate is checked against the address
   // itself.

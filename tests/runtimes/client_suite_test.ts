@@ -163,7 +163,7 @@ for (const url of urls) {
 
 Deno.test({
   name:
-    "a client tells a server with a forged certificate nothing, whatever NODE_TLS_REJECT_UNAUTHORIZED says",
+    "a client tells a server with a forged certificate, or that of another host, nothing, whatever NODE_TLS_REJECT_UNAUTHORIZED says",
   ignore: !openssl,
   async fn() {
     using files = temporaryDirectory();
@@ -172,12 +172,16 @@ Deno.test({
     const [ca, key] = [Deno.readTextFileSync(right.ca), Deno.readTextFileSync(right.key)];
     const urls: string[] = [];
     let heard = "";
-    for (const cert of forgeCertificates(files.path, "right", right)) {
+    const impostors = [
+      ...forgeCertificates(files.path, "right", right).map((cert) => [cert, "127.0.0.1", "localhost"]),
+      [Deno.readTextFileSync(right.cert), "127.0.0.2", "127.0.0.2"],
+    ];
+    for (const [cert, address, host] of impostors) {
       const server = servers.use(createServer({ cert, key }, (socket) => {
         socket.on("error", () => {}).on("data", (bytes) => (heard += bytes, socket.destroy()));
       }));
-      await once(server.listen(0, "127.0.0.1"), "listening");
-      urls.push(`distrilocks://localhost:${(server.address() as AddressInfo).port}`);
+      await once(server.listen(0, address), "listening");
+      urls.push(`distrilocks://${host}:${(server.address() as AddressInfo).port}`);
     }
     for (const run of onEveryRuntime("trying", TRYING, { NODE_TLS_REJECT_UNAUTHORIZED: "0" })) {
       const errors = (await run(ca, ...urls)).trim().split("\n");
@@ -188,6 +192,23 @@ Deno.test({
         `${errors}`,
       );
     }
+  },
+});
+
+Deno.test({
+  name: "a client on a Bun that takes any host's certificate for an IP address wants a host name",
+  ignore: !openssl || !bun,
+  async fn() {
+    await using daemon = await startTlsDaemon();
+    const script = `
+      import { connect } from "@distrilock/client";
+      Object.defineProperty(process.versions, "bun", { value: "1.3.11" });
+      for (const host of ["127.0.0.1", "localhost"]) {
+        await connect("distrilocks://" + host + ":${daemon.tcpPort}", { ca: process.env.CA })
+          .then((client) => client.close()).then(() => "ok", ({ message }) => message).then(console.log);
+      }`;
+    const output = await runProgram(bun!, ["-e", script], { cwd: project!.path, env: { CA: daemon.ca } });
+    match(output, /^Cannot connect to .*Bun before 1\.4 .*host name.*\nok\n$/);
   },
 });
 
