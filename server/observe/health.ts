@@ -11,7 +11,7 @@ export interface Check {
   readonly name: string;
   /** Why it is not met, for people; undefined when it is. */
   readonly fault: string | undefined;
-  /** A problem although it is met. */
+  /** A problem although it is met, or more about the fault. */
   readonly warning?: string | undefined;
 }
 
@@ -53,7 +53,9 @@ export function isHealthy(checks: readonly Check[]): boolean {
  */
 export function describeChecks(what: string, checks: readonly Check[]): string {
   const lines = checks.map(({ name, fault, warning }) => {
-    if (fault !== undefined) return `[-]${name} failed: ${fault}`;
+    if (fault !== undefined) {
+      return `[-]${name} failed: ${fault}${warning === undefined ? "" : `; ${warning}`}`;
+    }
     return `[+]${name} ok${warning === undefined ? "" : `, but ${warning}`}`;
   });
   return [...lines, `${what} check ${isHealthy(checks) ? "passed" : "failed"}`, ""].join("\n");

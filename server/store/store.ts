@@ -96,7 +96,7 @@ export interface Store {
   /** Whether it can decide requests now. */
   readonly available: boolean;
   /**
-   * A problem that does not stop it from deciding, for people, without lock names; undefined when there is
+   * A problem, even if it still decides, for people, without lock names; undefined when there is
    * none. Not for the hot path.
    */
   readonly trouble?: string | undefined;

@@ -28,9 +28,10 @@ import { turnsPass } from "./stage_steps.ts";
 /**
  * What becomes of a transaction: carried out and answered; carried out, the answer lost; lost itself; held
  * back until it is {@link FakeEtcd.deliver}ed; refused if it puts keys, since the database is full; carried
- * out and refused all the same, since it has filled the database.
+ * out and refused all the same, since it has filled the database; refused since etcd is overloaded, or for
+ * lack of rights.
  */
-export type Fate = "fine" | "answer-lost" | "request-lost" | "late" | "full" | "fills";
+export type Fate = "fine" | "answer-lost" | "request-lost" | "late" | "full" | "fills" | "busy" | "denied";
 
 interface Watcher {
   readonly key: string;
@@ -79,7 +80,11 @@ export class FakeEtcd {
         const fate = this.fate(transaction);
         await turnsPass(this.turnsOf(transaction));
         await this.#answer();
-        if (operationsOf(transaction) > OPERATIONS_MAX) throw fault("too many operations", {});
+        if (operationsOf(transaction) > OPERATIONS_MAX) {
+          throw fault("too many operations", { reason: "invalid" });
+        }
+        if (fate === "busy") throw fault("too many requests", {});
+        if (fate === "denied") throw fault("permission denied", { reason: "denied" });
         const lacksSpace = puts(transaction) && fault("space exceeded", { reason: "no-space" });
         if (fate === "full" && lacksSpace) throw lacksSpace;
         if (fate === "late") this.#late.push(transaction);

@@ -1,8 +1,8 @@
 /**
  * Random histories of sessions that move between daemons on an etcd in memory, with locks that end by
  * themselves while they are converted, renewed or moved, sessions that their daemon lets go, transactions
- * that are lost or late, watches that fall behind or miss a compacted part, and an etcd that is silent or
- * full for a while. One seed is one history, as far as the event loop repeats itself.
+ * that are lost, late or refused, watches that fall behind or miss a compacted part, and an etcd that is
+ * silent or full for a while. One seed is one history, as far as the event loop repeats itself.
  *
  * @module
  */
@@ -16,7 +16,7 @@ import { adopt, turnsPass } from "./stage_steps.ts";
 import { FakeEtcdStage } from "./store_stage.ts";
 
 const MODES = ["EX", "EX", "NL", "NL", "PR", "PW", "CR", "CW"] as const;
-const FATES: readonly [Fate, ...Fate[]] = ["answer-lost", "request-lost", "late"];
+const FATES: readonly [Fate, ...Fate[]] = ["answer-lost", "request-lost", "late", "busy"];
 /** The modes by their digits in keys. */
 const ORDER = ["NL", "CR", "CW", "PW", "EX", "PR"];
 /** What a session is opened with. */
@@ -128,7 +128,7 @@ function fatesOf(
       isFull = true;
       return oneOf<Fate>(random, ["fills", "answer-lost"]);
     }
-    const fate = random(8) === 0 ? oneOf(random, FATES) : "fine";
+    const fate = random(6) === 0 ? oneOf(random, FATES) : "fine";
     // Without room nothing can shut a late transaction out (docs/guarantees.md).
     return fills && fate === "late" ? "request-lost" : fate;
   };

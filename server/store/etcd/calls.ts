@@ -20,7 +20,9 @@ export type FaultReason =
   | "compacted"
   /** The password, the certificate or the rights were refused. */
   | "denied"
-  /** Anything else. */
+  /** The call itself is at fault, say too large. */
+  | "invalid"
+  /** Anything else, such as overload. */
   | "failed";
 
 /** A call that failed. */
@@ -44,6 +46,11 @@ export class EtcdFault extends Error {
     super(message, { cause });
     this.ambiguous = ambiguous;
     this.reason = reason;
+  }
+
+  /** Whether it is handled like silence: the same call is tried again. */
+  get isTransient(): boolean {
+    return this.ambiguous || this.reason === "denied" || this.reason === "failed";
   }
 }
 

@@ -901,7 +901,7 @@ export class EtcdStore implements Store {
           if (effect) return this.#give(reply, effect);
         } catch (error) {
           if (!(error instanceof EtcdFault)) throw error;
-          if (!error.ambiguous) return this.#give(reply, unavailable(command, reply.what, error));
+          if (!error.isTransient) return this.#give(reply, unavailable(command, reply.what, error));
           await this.#work.rest(attempt);
         }
       }
@@ -1118,6 +1118,9 @@ export class EtcdStore implements Store {
       else converted = outcome?.answers[1]?.entries[0]?.created;
     } catch (error) {
       if (!(error instanceof EtcdFault)) throw error;
+      // Only etcd knows which mode the lock has.
+      await this.#work.pause(TRY_ANSWER_MS);
+      return this.#takeConversionBack(conversion, refusal);
     }
     if (isOver()) return false;
     const isWeaker = covers(lock.mode, mode);
@@ -2259,7 +2262,8 @@ export class EtcdStore implements Store {
   }
 
   get trouble(): string | undefined {
-    return this.#sessions.noSpace && "etcd refused the last write, as its database is full";
+    const { denied, noSpace } = this.#sessions;
+    return denied?.message ?? (noSpace && "etcd refused the last write, as its database is full");
   }
 
   get nextDueMs(): number {
@@ -2299,7 +2303,9 @@ export class EtcdStore implements Store {
     const { asker, lock, isConvert, what, arrivedMs } = reply;
     const untilMs = Math.min(this.#silentMs, arrivedMs + TURN_MS_MAX);
     const mayWait = asker && lock !== undefined && !isConvert && now < untilMs;
-    if (!mayWait || !this.#sessions.isQueued(asker)) return this.#give(reply, unavailable(reply, what));
+    if (!mayWait || !this.#sessions.isQueued(asker)) {
+      return this.#give(reply, unavailable(reply, what, this.#sessions.denied));
+    }
     reply.dueMs = now + TRY_ANSWER_MS;
     this.#deadlines.add(reply);
   }
@@ -2310,7 +2316,7 @@ export class EtcdStore implements Store {
     if (state === "waiting" && !isLeaving) {
       // One that never waited in etcd has its lock there, and waits for the renewal of its lease.
       const refusal = request.waitCreated === 0
-        ? unavailable(wanted, `lock ${describeWish(request)}`)
+        ? unavailable(wanted, `lock ${describeWish(request)}`, this.#sessions.denied)
         : this.#blocked(request, "TIMEOUT");
       return this.#withdraw(request, refusal, { grants: true });
     }
@@ -2345,7 +2351,9 @@ export class EtcdStore implements Store {
     else if (covers(mode, lock.mode)) {
       // One that waits has no refusal only while its lock is being released.
       const own = () =>
-        isWaiting ? this.#blockedConversion(conversion, "TIMEOUT") : unavailable(reply, reply.what);
+        isWaiting
+          ? this.#blockedConversion(conversion, "TIMEOUT")
+          : unavailable(reply, reply.what, this.#sessions.denied);
       this.#give(reply, refusal ?? own());
     }
   }
@@ -2586,7 +2594,7 @@ export class EtcdStore implements Store {
       } catch (error) {
         if (!(error instanceof EtcdFault)) throw error;
         // A full database accepts no other values either.
-        if (!error.ambiguous) return;
+        if (!error.isTransient) return;
         await this.#work.rest(attempt);
       }
     }

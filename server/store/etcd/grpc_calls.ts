@@ -639,7 +639,8 @@ function reasonOf(code: Code, message: string): FaultReason {
   if (code === Code.OutOfRange && /compacted/.test(message)) return "compacted";
   if (code === Code.Unauthenticated || code === Code.PermissionDenied) return "denied";
   if (/authentication failed|user name is empty/.test(message)) return "denied";
-  return "failed";
+  const isInvalid = code === Code.InvalidArgument && !/auth store is old/.test(message);
+  return isInvalid || /larger than max/.test(message) ? "invalid" : "failed";
 }
 
 const DECODER = new TextDecoder();

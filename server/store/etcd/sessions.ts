@@ -195,7 +195,10 @@ export class EtcdSessions {
   answeredMs = -Infinity;
   /** Why the last write was refused, if etcd's database is full. */
   noSpace: EtcdFault | undefined;
-  /** Why etcd refuses this daemon's user, until it accepts a write again. */
+  /**
+   * Why etcd refuses this daemon's user, until it accepts a write again. Meanwhile the daemon acts as if it
+   * were cut off. It renews no lease, though etcd may allow that: keys that it cannot delete would stay.
+   */
   denied: EtcdFault | undefined;
   readonly #options: EtcdStoreOptions;
   readonly #layout: Layout;
@@ -239,7 +242,7 @@ export class EtcdSessions {
 
   /** When {@link tick} has something to do. */
   get nextDueMs(): number {
-    return Math.min(this.#leases.nextDueMs, this.#checkDueMs);
+    return Math.min(this.denied ? Infinity : this.#leases.nextDueMs, this.#checkDueMs);
   }
 
   /** Makes the answer to a resume that etcd has refused, or left unanswered. */
@@ -285,7 +288,7 @@ export class EtcdSessions {
         const was = await this.#limiter.run(grant, { ...session.caller, isNew: true, endsWithSession: true });
         if (!was && attempt === 0) session.lease = 0;
         if (!was) return;
-        this.answeredMs = clock.now();
+        if (!this.denied) this.answeredMs = clock.now();
         const outcome = await this.transact({
           when: [unchanged(key, 0)],
           then: [put(key, this.#textOf(session), session.lease)],
@@ -329,7 +332,7 @@ export class EtcdSessions {
     const late = this.#work.pause(ANSWER_MS).then((): Fault => {
       const why = this.noSpace
         ? "etcd's database is full; it ends when there is room, unless it is resumed first"
-        : "etcd does not answer; its locks are free once it does";
+        : this.denied?.message ?? "etcd does not answer; its locks are free once it does";
       return { code: "STORE_UNAVAILABLE", message: `Cannot end the session yet: ${why}` };
     });
     return await Promise.race([this.#work.run(ending), late]);
@@ -400,9 +403,9 @@ export class EtcdSessions {
    * `build` is called for each attempt, when that is sent; if it returns undefined, the transaction is given
    * up. Late and double copies must be harmless, unless `fences`: then the epoch is raised before another
    * attempt or, if a full database refuses that, before the next such transaction. Resolves to undefined when
-   * it was given up, or the session has ended. Throws an {@link EtcdFault} when etcd refuses; an ambiguous
-   * one after an attempt that may have been carried out. With `needsRoom` it then waits for room instead.
-   * `isNew` and `names` are those of {@link CallPriority}.
+   * it was given up, or the session has ended. Throws an {@link EtcdFault} only when the database is full or
+   * the transaction invalid; an ambiguous one after an attempt that may have been carried out. With
+   * `needsRoom` it then waits for room instead. `isNew` and `names` are those of {@link CallPriority}.
    */
   async decide(
     session: EtcdSession,
@@ -432,11 +435,13 @@ export class EtcdSessions {
         if (!(error instanceof EtcdFault)) throw error;
         const { message, reason, ambiguous } = error;
         if (reason === "lease-gone") return void this.gone(session);
-        if (!ambiguous && !(needsRoom && isRepeated && reason === "no-space")) {
+        if (!error.isTransient && !(needsRoom && isRepeated && reason === "no-space")) {
           throw isRepeated ? new EtcdFault(message, { ambiguous: true, reason, cause: error }) : error;
         }
-        isRepeated = true;
-        if (fences) session.doubtfulEpoch = Math.max(session.doubtfulEpoch, sentEpoch);
+        if (ambiguous || reason === "no-space") {
+          isRepeated = true;
+          if (fences) session.doubtfulEpoch = Math.max(session.doubtfulEpoch, sentEpoch);
+        }
         await this.#work.rest(attempt);
       }
     }
@@ -489,7 +494,7 @@ export class EtcdSessions {
   async #send(transaction: Transaction): Promise<Outcome> {
     try {
       const outcome = await this.#options.calls.transact(transaction);
-      this.answeredMs = this.#options.clock.now();
+      if (!this.denied) this.answeredMs = this.#options.clock.now();
       if (hasChanged(outcome)) this.writtenRevision = Math.max(this.writtenRevision, outcome.revision);
       // A full database refuses every transaction that has a put, even if that would not be done.
       if (transaction.then.some((operation) => operation.do === "put")) this.noSpace = undefined;
@@ -516,7 +521,7 @@ export class EtcdSessions {
       try {
         await this.transact({ when: [], then: [remove(this.#layout.session(""))], otherwise: [] });
         this.denied = undefined;
-        return;
+        return this.#options.wake();
       } catch (error) {
         if (!(error instanceof EtcdFault)) throw error;
         await this.#work.pause(DENIED_RETRY_MS);
@@ -707,7 +712,7 @@ export class EtcdSessions {
   }
 
   tick(now: number): void {
-    this.#leases.tick(now);
+    if (!this.denied) this.#leases.tick(now);
     if (now < this.#checkDueMs) return;
     this.#checkDueMs = Infinity;
     for (const session of this.all.values()) {

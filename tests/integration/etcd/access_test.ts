@@ -317,6 +317,37 @@ Deno.test({
 });
 
 Deno.test({
+  name: "[I-15] a refused daemon lets its sessions go: their locks move to another daemon, or are free",
+  ignore: NO_ETCD !== undefined,
+  async fn() {
+    using directory = temporaryDirectory();
+    await using cluster = await EtcdCluster.start({ members: 1, flags: ["--bcrypt-cost", "4"] });
+    await enableUsers(cluster);
+    const startAs = (user: string) => {
+      const file = `${directory.path}/${user}`;
+      Deno.writeTextFileSync(file, `${user}-secret\n`);
+      const flags = ["--etcd", cluster.urls, "--etcd-user", user, "--etcd-password-file", file];
+      return startDaemonProcess(directory.path, flags);
+    };
+    await using refused = await startAs("distrilock");
+    await using healthy = await startAs("root");
+    await using peer = await connectRaw(refused, "tcp");
+    ok((await peer.ask({ id: 1, op: "acquire", name: "released" })).ok);
+    const urls = [refused, healthy].map(({ tcpPort }) => `distrilock://127.0.0.1:${tcpPort}`);
+    await using client = await connect(urls, { grace: 60_000 });
+    const kept = await client.acquire("kept");
+    const { token } = await askAuth(cluster, "authenticate", { name: "root", password: "root-secret" });
+    await askAuth(cluster, "user/revoke", { name: "distrilock", role: "locks" }, token);
+    match((await peer.ask({ id: 2, op: "release", lock: 1 })).error.message, /permission denied/);
+    const readiness = await fetch(`http://127.0.0.1:${refused.httpPort}/readyz?verbose`);
+    match(await readiness.text(), /store failed: .*permission denied/);
+    await using other = await connect(urls.slice(1));
+    await other.acquire("released", { wait: 20_000 });
+    await eventually("the session has moved", () => kept.verify().catch(() => false), 30_000);
+  },
+});
+
+Deno.test({
   name: "a daemon that is first refused at a resume tells the client and its log why",
   ignore: NO_ETCD !== undefined,
   async fn() {

@@ -28,7 +28,7 @@ const FATES: Readonly<Record<string, readonly [Fate, ...Fate[]]>> = {
   "lost answers": ["answer-lost"],
   "lost requests": ["request-lost"],
   "late requests": ["late"],
-  "all of that": ["answer-lost", "late", "request-lost"],
+  "all of that, and refusals": ["answer-lost", "late", "request-lost", "busy"],
 };
 
 for (const [what, fates] of Object.entries(FATES)) {
@@ -344,6 +344,51 @@ Deno.test("[P-38] [I-1] EtcdStore answers a convert from PR to CW only when no l
   await stage.settle();
   deepEqual(said(stage), ["converted a2"]);
 });
+
+for (const refusal of ["busy", "denied"] as const) {
+  /** Has etcd refuse the next transactions, after those with the fates `first`. */
+  const refuse = ({ etcd }: FakeEtcdStage, ...first: Fate[]) => {
+    const fates = [...first, ...Array<Fate>(4).fill(refusal)];
+    etcd.fate = () => fates.shift() ?? "fine";
+  };
+
+  Deno.test(`[P-38] [I-1] EtcdStore tells the mode that etcd has when a lost answer is followed by refusals (${refusal})`, async () => {
+    await using stage = new FakeEtcdStage();
+    await playOnStores(stage, "a 1 PR -> +a1");
+    refuse(stage, "answer-lost");
+    stage.home("a").convert({ session: "a" as SessionId, request: 2, lock: 1, mode: "CW", waitMs: 0 }, 0);
+    await stage.settle();
+    deepEqual(said(stage), ["converted a2"]);
+    await playOnStores(stage, "a off 1 -> =a1\nb 1 EX -> +b1");
+  });
+
+  Deno.test(`[P-31] [I-4] EtcdStore takes a cancelled conversion back that etcd refuses to delete at first (${refusal})`, async () => {
+    await using stage = new FakeEtcdStage();
+    await playOnStores(stage, "a 1 PR -> +a1\nb 1 PR -> +b1\na conv 1 EX as 2 ->");
+    refuse(stage);
+    stage.home("a").cancel("a" as SessionId, 3, 2, 0);
+    await stage.settle();
+    deepEqual(said(stage), ["cancelled a3", "refused a2 CANCELLED"]);
+    await playOnStores(stage, "b off 1 -> =b1\nc 1 PR wait 0 -> +c1");
+  });
+
+  Deno.test(`[P-59] EtcdStore closes the value at a release that etcd refuses at first (${refusal})`, async () => {
+    await using stage = new FakeEtcdStage();
+    await playOnStores(stage, "a 1 EX -> +a1");
+    stage.home("a").setValue({ session: "a" as SessionId, request: 2, lock: 1, value: "v" }, 0);
+    await stage.settle();
+    deepEqual(said(stage), ["value-set a2"]);
+    refuse(stage);
+    await playOnStores(stage, "a off 1 -> =a1");
+    stage.home("b").acquire(
+      { session: "b" as SessionId, request: 1, names: ["x"], mode: "EX", waitMs: 0 },
+      0,
+    );
+    await stage.settle();
+    const values = stage.effects.map((effect) => effect.type === "granted" && effect.fenced[0].value);
+    deepEqual(values, [{ text: "v", valid: true }]);
+  });
+}
 
 Deno.test("[P-38] [I-17] EtcdStore: a conversion that waits is over in time while etcd is silent, also when it was done in the last moment", async () => {
   for (const renews of [false, true]) {
