@@ -53,6 +53,8 @@ export class FakeEtcd {
   fate: (transaction: Transaction) => Fate = () => "fine";
   /** For how many more turns of the event loop a transaction is on its way. */
   turnsOf: (transaction: Transaction) => number = () => 0;
+  /** etcd's `--max-txn-ops`. */
+  operationsMax = OPERATIONS_MAX;
   /** Nobody is answered. */
   isDown = false;
   /** Whether renewals of leases are answered. */
@@ -80,7 +82,7 @@ export class FakeEtcd {
         const fate = this.fate(transaction);
         await turnsPass(this.turnsOf(transaction));
         await this.#answer();
-        if (operationsOf(transaction) > OPERATIONS_MAX) {
+        if (operationsOf(transaction) > this.operationsMax) {
           throw fault("too many operations", { reason: "invalid" });
         }
         if (fate === "busy") throw fault("too many requests", {});

@@ -312,6 +312,7 @@ export class EtcdStore implements Store {
         if (isFollowing) log.info("etcd.following", { revision: mirror.revision });
         else log.warn("etcd.lost", { error: fault?.message });
         if (isFollowing) void work.run(this.#tellTime(true));
+        else this.#sessions.noSpace = undefined;
         wake();
       },
       broken: onBroken,
@@ -1438,9 +1439,13 @@ export class EtcdStore implements Store {
         return;
       } catch (error) {
         if (!(error instanceof EtcdFault)) throw error;
+        if (error.reason === "invalid" && keys.length > 1) break;
         await this.#work.pause(TRY_ANSWER_MS);
       }
     }
+    // They are too many for this cluster.
+    const half = Math.ceil(keys.length / 2);
+    for (const part of [keys.slice(0, half), keys.slice(half)]) await this.#deleteStale(session, part);
   }
 
   openSession(

@@ -68,7 +68,7 @@ export function openEtcdStore(
   const counted = throttledLog(
     log,
     resources.use(new Throttle()),
-    (event) => event.startsWith("etcd.session_"),
+    (event) => event.startsWith("etcd.session_") || event === "etcd.refuses",
   );
   return new EtcdStore({ calls, prefix, clock, limits, times, run, host, daemon, log: counted, ...events });
 }

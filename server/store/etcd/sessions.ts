@@ -193,7 +193,7 @@ export class EtcdSessions {
   writtenRevision = 0;
   /** When etcd last carried out a transaction or made a lease, in monotonic milliseconds. */
   answeredMs = -Infinity;
-  /** Why the last write was refused, if etcd's database is full. */
+  /** Why the last write was refused, if etcd's database is full; forgotten when etcd is away. */
   noSpace: EtcdFault | undefined;
   /**
    * Why etcd refuses this daemon's user, until it accepts a write again. Meanwhile the daemon acts as if it
@@ -364,6 +364,8 @@ export class EtcdSessions {
         session.epoch = entry.modified;
       } catch (error) {
         if (!(error instanceof EtcdFault)) throw error;
+        // Too many for this cluster: they end with the lease.
+        if (error.reason === "invalid") keys = [];
         await this.#work.rest(attempt);
       }
     }
@@ -515,11 +517,17 @@ export class EtcdSessions {
     void this.#work.run(this.#awaitRights());
   }
 
-  /** Tries a write that changes nothing until etcd accepts it: an unready daemon gets no requests. */
+  /**
+   * Tries a read and a write that changes nothing until etcd accepts both: an unready daemon gets no
+   * requests. They are two calls, since a full etcd checks no rights of one that deletes.
+   */
   async #awaitRights(): Promise<void> {
+    const key = this.#layout.session("");
     while (!this.#work.isClosed) {
       try {
-        await this.transact({ when: [], then: [remove(this.#layout.session(""))], otherwise: [] });
+        for (const trial of [get(key), remove(key)]) {
+          await this.transact({ when: [], then: [trial], otherwise: [] });
+        }
         this.denied = undefined;
         return this.#options.wake();
       } catch (error) {
@@ -731,7 +739,7 @@ export class EtcdSessions {
    */
   giveUp(session: EtcdSession, now: number): void {
     const { stage, validUntilMs } = session;
-    if ((stage !== "suspended" && stage !== "opening") || now < validUntilMs || this.noSpace) return;
+    if ((stage !== "suspended" && stage !== "opening") || now < validUntilMs) return;
     this.gone(session);
     void this.#work.run(this.#end(session, []));
   }

@@ -68,6 +68,42 @@ Deno.test("[I-15] EtcdStore ends a session that waits when etcd is away for two 
   deepEqual([...stage.etcd.keys("t/h/"), ...stage.etcd.keys("t/w/")], []);
 });
 
+Deno.test("[I-15] EtcdStore ends a session that waits also when etcd was full before it went away", async () => {
+  await using stage = new FakeEtcdStage({ leaseMs: LEASE_MS });
+  await playOnStores(stage, "a 1 EX -> +a1\nb 1 EX ->");
+  stage.etcd.fate = () => "full";
+  await playOnStores(stage, "b 2 EX y -> -b2 STORE_UNAVAILABLE");
+  stage.etcd.isDown = true;
+  stage.etcd.cut();
+  await pass(stage, 2 * LEASE_MS);
+  deepEqual(said(stage), ["lost a1 store", "session-gone b"]);
+  equal(stage.home("b").trouble, undefined);
+});
+
+for (const end of ["ends", "is suspended"]) {
+  Deno.test(`[P-13] EtcdStore frees more locks than etcd deletes at once when their session ${end}`, async () => {
+    await using stage = new FakeEtcdStage({ leaseMs: LEASE_MS });
+    stage.etcd.operationsMax = 32;
+    for (let id = 1; id <= 40; id++) await playOnStores(stage, `a ${id} EX n${id} -> +a${id}`);
+    if (end === "ends") void stage.home("a").endSession("a" as SessionId, 0);
+    else {
+      stage.etcd.renews = false;
+      await pass(stage, LEASE_MS);
+    }
+    await eventually("the locks are free", () => stage.etcd.keys("t/h/").length === 0);
+  });
+}
+
+Deno.test("[P-106] EtcdStore stays unavailable while etcd lets its user delete, but not read", async () => {
+  await using stage = new FakeEtcdStage({ leaseMs: LEASE_MS });
+  await playOnStores(stage, "a 1 EX -> +a1");
+  stage.etcd.fate = (transaction) => JSON.stringify(transaction).includes('"get"') ? "denied" : "fine";
+  stage.home("a").verify({ session: "a" as SessionId, request: 2, lock: 1 }, 0);
+  await pass(stage, LEASE_MS);
+  deepEqual(said(stage), ["lost a1 store", "refused a2 STORE_UNAVAILABLE"]);
+  equal(stage.home("a").available, false);
+});
+
 for (const [when, scenario] of [["before", "a 1 NL y -> +a1\na off 1 -> =a1"], ["never", ""]]) {
   Deno.test(`[I-15] EtcdStore ends a session that asks in vain for longer than a lease (it has locked ${when})`, async () => {
     await using stage = new FakeEtcdStage({ leaseMs: LEASE_MS });
