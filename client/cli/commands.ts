@@ -47,7 +47,7 @@ export const SERVER_OPTIONS: readonly OptionSpec[] = [
   {
     name: "connect-timeout",
     value: "TIME",
-    help: "how long to try to reach a daemon (2s; locks and verify 60s, once 1h)",
+    help: "how long to try to reach a daemon (2s; mcp 10s, locks and verify 60s, once 1h)",
   },
 ];
 

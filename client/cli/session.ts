@@ -42,9 +42,11 @@ export async function withClient<T>(
  */
 export const REACH_MS = 60_000;
 
-type ClientOptions = Pick<ConnectOptions, "grace" | "reconnect" | "signal" | "connectTimeoutMs"> & {
-  readonly visit?: boolean;
-};
+export type ClientOptions =
+  & Pick<ConnectOptions, "name" | "grace" | "reconnect" | "signal" | "connectTimeoutMs">
+  & {
+    readonly visit?: boolean;
+  };
 
 /** Does the same with parsed options, and further ones of the client. */
 export async function withClientOf<T>(

@@ -7,6 +7,7 @@
 import { holderText, printData, tell } from "../../client/cli/output.ts";
 import type { Client } from "../../client/client.ts";
 import { UsageError, type Words } from "../../client/cli/command.ts";
+import { ASKING } from "../../client/cli/session.ts";
 import { isAtOrAbove } from "../lock/paths.ts";
 import {
   describeLock,
@@ -41,7 +42,7 @@ export async function guard(words: Words): Promise<number> {
       for (const repository of repositories) {
         const { root, directory } = repository;
         if (words.text("server") === undefined && !isThere(directory)) continue;
-        const client = clients.get(root) ?? await openClaims(words, repository, "guard");
+        const client = clients.get(root) ?? await openClaims(words, repository, { ...ASKING, name: "guard" });
         clients.set(root, client);
         const lock = lockOfPath(repository, path);
         const claim = readClaim(client, await holdersAround(client, repository, lock));

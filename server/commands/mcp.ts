@@ -10,6 +10,7 @@ import { McpServer } from "@modelcontextprotocol/sdk/server/mcp.js";
 import { StdioServerTransport } from "@modelcontextprotocol/sdk/server/stdio.js";
 import type { RequestHandlerExtra } from "@modelcontextprotocol/sdk/shared/protocol.js";
 import type { ServerNotification, ServerRequest } from "@modelcontextprotocol/sdk/types.js";
+import { hostname } from "node:os";
 import process from "node:process";
 import { z } from "zod";
 import type { Client } from "../../client/client.ts";
@@ -35,6 +36,7 @@ import {
   locksWithFiles,
   openClaims,
   type Repository,
+  treeOf,
 } from "./repository.ts";
 
 const INSTRUCTIONS = `Other agents and people work in this repository at the same time. \
@@ -44,6 +46,10 @@ Do not write to what you could not claim: work on something else, or wait for it
 
 /** How often a wait reports that it goes on, in milliseconds: clients give up silent calls after a minute. */
 const PROGRESS_MS = 10_000;
+/** How long a call tries to reach a daemon, in milliseconds. */
+const CONNECT_MS = 10_000;
+/** How long claims outlive a lost connection, in milliseconds: the daemon may be restarted meanwhile. */
+const GRACE_MS = 30_000;
 const WAIT_SECONDS_MAX = 3_600;
 /** Most lines of `claims`, and most for one name: a model reads them, and others can add to them. */
 const LINES_MAX = 100;
@@ -71,11 +77,12 @@ const CLAIM = {
 /** What `release` takes. */
 const RELEASE = {
   claim: z.number().int().optional().describe(
-    "The number of one claim. Without it and paths: all of yours, also those of agents that work for you",
+    "The number of one claim. Without it, paths and names: all of yours, also those of agents that work for you",
   ),
   paths: z.array(z.string().min(1)).optional().describe(
     "Releases the claims of these files or directories. A claim is released as a whole",
   ),
+  names: z.array(z.string().min(1)).optional().describe("Releases the claims of these names"),
 };
 
 /** What a tool hears of its call. */
@@ -88,10 +95,12 @@ export async function serveAgent(words: Words): Promise<void> {
     { name: "distrilock", version: SOFTWARE_VERSION },
     { instructions: INSTRUCTIONS, capabilities: { logging: {} } },
   );
+  const ending = new AbortController();
+  const options = { grace: GRACE_MS, connectTimeoutMs: CONNECT_MS, signal: ending.signal };
   const open = () => {
     // Known when the agent has introduced itself, which it has done before it calls a tool.
     const agent = server.server.getClientVersion()?.name ?? "agent";
-    return openClaims(words, repository, agent.slice(0, 64));
+    return openClaims(words, repository, { ...options, name: agent.slice(0, 64) });
   };
   const claims = new Claims(repository, open, (news) => {
     // Clients that show no messages hear it with the next answer.
@@ -108,11 +117,20 @@ export async function serveAgent(words: Words): Promise<void> {
   });
   await server.connect(new StdioServerTransport());
   await ended;
+  ending.abort();
   await claims.close();
 }
 
 function addTools(server: McpServer, claims: Claims): void {
-  const answer = (text: string) => ({ content: [{ type: "text" as const, text }] });
+  const answer = async (call: Promise<string>, { signal }: Extra) => {
+    const [said, isError] = await call.then(
+      (text) => [text, false] as const,
+      ({ message }: Error) => [message, true] as const,
+    );
+    // The answer to a cancelled call is not sent.
+    const text = signal.aborted ? said : claims.withNews(said);
+    return { content: [{ type: "text" as const, text }], isError };
+  };
   server.registerTool("claim", {
     title: "Claim files before changing them",
     description:
@@ -132,7 +150,8 @@ function addTools(server: McpServer, claims: Claims): void {
     const timer = setInterval(() => report(waitedMs += PROGRESS_MS), PROGRESS_MS);
     try {
       const mode = access === "write" ? "EX" : "PR";
-      return answer(await claims.claim({ paths, names, reason, mode, waitMs: wait_seconds * 1_000, signal }));
+      const wish = { paths, names, reason, mode, waitMs: wait_seconds * 1_000, signal } as const;
+      return await answer(claims.claim(wish), extra);
     } finally {
       clearInterval(timer);
     }
@@ -144,15 +163,14 @@ function addTools(server: McpServer, claims: Claims): void {
       description: "Gives claims back as soon as you are done with their files, so that others can go on.",
       inputSchema: z.strictObject(RELEASE),
     },
-    async (input: z.infer<z.ZodObject<typeof RELEASE>>) =>
-      answer(await claims.release(input).catch(faultText)),
+    (input: z.infer<z.ZodObject<typeof RELEASE>>, extra: Extra) => answer(claims.release(input), extra),
   );
   server.registerTool("claims", {
     title: "See who works on what",
     description:
       "Lists what is claimed in this repository now: by whom, since when and why; and who waits for it.",
     annotations: { readOnlyHint: true },
-  }, async () => answer(await claims.list()));
+  }, (extra: Extra) => answer(claims.list(), extra));
 }
 
 interface Wish {
@@ -197,7 +215,7 @@ class Claims {
         (held.mode === "EX" || mode === "PR") &&
         locks.every((lock) => held.names.some((name) => isAtOrAbove(name, lock)))
       );
-      if (known) return this.#withNews(`You have it already, by claim ${known.id}`);
+      if (known) return `You have it already, by claim ${known.id}`;
       const lock = await client.acquire(locks, {
         mode,
         tree: true,
@@ -223,13 +241,11 @@ class Claims {
         this.#tell(news);
         this.#news.set(lock.id, news);
       });
-      return this.#withNews(
-        `Claim ${lock.id} is yours: ${this.#describe(lock.names)}. Release it as soon as you are done.`,
-      );
+      return `Claim ${lock.id} is yours: ${this.#describe(lock.names)}. Release it as soon as you are done.`;
     } catch (error) {
       if (error instanceof UsageError) return `Nothing was claimed. ${error.message}`;
       if (!(error instanceof LockError)) throw error;
-      return this.#withNews(await this.#refusal(error, wish));
+      return await this.#refusal(error, wish);
     }
   }
 
@@ -237,26 +253,27 @@ class Claims {
     const repository = this.#repository;
     return [
       ...new Set([
-        ...paths.map((path) => lockOfPath(repository, path, repository.root)),
+        ...paths.map((path) => lockOfPath(treeOf(repository, path), path, repository.root)),
         ...names.map((name) => lockOfName(repository, name)),
       ]),
     ];
   }
 
-  async release({ claim: id, paths }: z.infer<z.ZodObject<typeof RELEASE>>): Promise<string> {
-    const wanted = paths && this.#locksOf({ paths, names: [] });
-    const released = [...this.#held].filter(([held, { names }]) =>
-      (id === undefined || held === id) && (!wanted || names.some((name) => wanted.includes(name)))
+  async release({ claim: id, paths, names }: z.infer<z.ZodObject<typeof RELEASE>>): Promise<string> {
+    const wanted = (paths ?? names) && this.#locksOf({ paths: paths ?? [], names: names ?? [] });
+    const released = [...this.#held].filter(([held, lock]) =>
+      (id === undefined || held === id) && (!wanted || lock.names.some((name) => wanted.includes(name)))
     );
     if (released.length === 0) {
-      const which = id === undefined ? paths ? "claim of these paths" : "claims" : `claim ${id}`;
-      return this.#withNews(`You have no ${which}`);
+      const which = id === undefined ? wanted ? "claim of these paths or names" : "claims" : `claim ${id}`;
+      return `You have no ${which}`;
     }
     for (const [held, lock] of released) {
       this.#held.delete(held);
       await lock[Symbol.asyncDispose]();
+      this.#news.delete(held);
     }
-    return this.#withNews(`Released ${this.#describe(released.flatMap(([, lock]) => lock.names))}`);
+    return `Released ${this.#describe(released.flatMap(([, lock]) => lock.names))}`;
   }
 
   async list(): Promise<string> {
@@ -264,7 +281,7 @@ class Claims {
     const states = await this.#states(client);
     const lines = states.flatMap(({ name, held, waiting, heldCount, waitingCount }) => {
       const shown = [
-        ...held.map((party) => `${this.#whose(party)}, ${since(party, client)}${why(party)}`),
+        ...held.map((party) => `${whose(party, client)}, ${since(party, client)}${why(party)}`),
         ...waiting.map((party) => `${who(party)} waits, ${since(party, client)}${why(party)}`),
       ].slice(0, LINES_PER_NAME_MAX);
       const more = Math.max(heldCount, held.length) + waitingCount - LINES_PER_NAME_MAX;
@@ -272,13 +289,14 @@ class Claims {
       return shown.map((line) => `${this.#describe([name])}: ${line}`);
     });
     if (lines.length > LINES_MAX) lines.splice(LINES_MAX, Infinity, "and more");
-    return this.#withNews(lines.length === 0 ? "Nothing is claimed" : lines.join("\n"));
+    return lines.length === 0 ? "Nothing is claimed" : lines.join("\n");
   }
 
   /** Gives everything back. */
   async close(): Promise<void> {
     this.#held.clear();
-    const client = await this.#client;
+    // One that has not connected has no claims.
+    const client = await this.#client?.catch(() => undefined);
     await client?.close();
   }
 
@@ -329,7 +347,7 @@ class Claims {
     }
     const holders = blockedBy.map((party) => {
       const what = party.path === undefined ? "" : `${this.#describe([party.path])}: `;
-      return `${what}${this.#whose(party)}, ${since(party, client)}${why(party)}`;
+      return `${what}${whose(party, client)}, ${since(party, client)}${why(party)}`;
     });
     const advice = blockedBy.some(({ session }) => session === client.session)
       ? "You have a part of it already: release that, and claim all at once."
@@ -346,23 +364,18 @@ class Claims {
     return names.map((name) => describeLock(this.#repository, name)).join(", ");
   }
 
-  #whose(party: Party): string {
-    return [...this.#held.values()].some(({ tokens }) => [...tokens.values()].includes(party.token ?? 0))
-      ? "you"
-      : who(party);
-  }
-
   /** An answer, after what happened to claims since the last one. */
-  #withNews(text: string): string {
+  withNews(text: string): string {
     const lines = [...this.#news.values(), text];
     this.#news.clear();
     return lines.join("\n");
   }
 }
 
-function faultText(error: unknown): string {
-  if (error instanceof UsageError) return error.message;
-  throw error;
+function whose(party: Party, { session }: Client): string {
+  if (party.session === session) return "you";
+  const isLost = party.client?.pid === Deno.pid && party.client.host === hostname();
+  return isLost ? "a lost claim of yours, which ends soon" : who(party);
 }
 
 function who({ client, session }: Party): string {

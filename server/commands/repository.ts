@@ -14,8 +14,7 @@ import { basename, dirname, join, relative, resolve } from "node:path";
 import type { Client } from "../../client/client.ts";
 import { type ProcessRow, readProcess } from "../../client/cli/child.ts";
 import { type OptionSpec, UsageError, type Words } from "../../client/cli/command.ts";
-import { readServers } from "../../client/cli/session.ts";
-import { connect } from "../../client/connect.ts";
+import { type ClientOptions, connectTo, readServers } from "../../client/cli/session.ts";
 import { LOCK_NAME_BYTES_MAX } from "../../client/protocol/limits.ts";
 import type { NameReport, Party } from "../../client/protocol/messages.ts";
 import { lockNameOf, textOf } from "../../client/protocol/names.ts";
@@ -63,6 +62,15 @@ export function repositoriesOf(words: Words, path: string): Repository[] {
   return [...roots].map((root) => repositoryAt(words, root));
 }
 
+/** Returns the nearest working tree of a repository that has a path: one may lie inside another. */
+export function treeOf(repository: Repository, path: string): Repository {
+  const { root } = repository;
+  if (!isThere(join(root, ".git"))) return repository;
+  const gitOf = (tree: string) => withoutLinks(sharedGitDirectory(tree));
+  const trees = rootsAbove(targetIn(repository, resolve(root, path)) ?? root);
+  return { ...repository, root: trees.find((tree) => gitOf(tree) === gitOf(root)) ?? root };
+}
+
 /** Returns the directories at and above a path that are working trees, the nearest first. */
 function rootsAbove(path: string): string[] {
   const above = path === dirname(path) ? [] : rootsAbove(dirname(path));
@@ -102,7 +110,8 @@ export function isThere(path: string): boolean {
 
 function isMissing(error: unknown): boolean {
   const { NotFound, NotADirectory, FilesystemLoop } = Deno.errors;
-  return [NotFound, NotADirectory, FilesystemLoop].some((kind) => error instanceof kind);
+  return [NotFound, NotADirectory, FilesystemLoop].some((kind) => error instanceof kind) ||
+    (error as { code?: string }).code === "ENAMETOOLONG";
 }
 
 /**
@@ -189,24 +198,16 @@ export function describeLock({ name }: Repository, lock: string): string {
 export async function openClaims(
   words: Words,
   { directory }: Repository,
-  name: string,
+  options: ClientOptions & { readonly name: string },
 ): Promise<Client> {
-  const introduction = { name, host: hostname() };
   // All agents have to look at one place, so the environment does not count: `distrilock lock` sets it.
-  if (words.text("server") === undefined) {
-    try {
-      return await openDirectory(directory, introduction);
-    } catch (cause) {
-      throw new UsageError((cause as Error).message, { cause });
-    }
+  if (words.text("server") !== undefined) return await connectTo(readServers(words), options);
+  try {
+    return await openDirectory(directory, { name: options.name, host: hostname() });
+  } catch (cause) {
+    throw new UsageError((cause as Error).message, { cause });
   }
-  const { addresses, accessKey, ca, connectTimeoutMs } = readServers(words);
-  const options = { accessKey, ca, connectTimeoutMs, grace: GRACE_MS };
-  return await connect(addresses, { ...introduction, pid: Deno.pid, ...options });
 }
-
-/** How long claims outlive a lost connection, in milliseconds: the daemon may be restarted meanwhile. */
-const GRACE_MS = 30_000;
 
 /** How long a new lock may take until other processes see whose it is, in milliseconds. */
 const UNKNOWN_MS = 400;
@@ -258,8 +259,19 @@ const LAUNCHER = /^(?:sh|bash|dash|zsh|env|npm .*|npx.*|systemd|init|tini|dumb-i
  */
 export function agentOwner(): string {
   const above = ancestors();
-  const agent = above.find(({ program }) => !LAUNCHER.test(program)) ?? above[0];
+  const agent = above.find((row) => !LAUNCHER.test(row.program) && !startsDeno(row)) ?? above[0];
   return agent ? idOf(agent) : `agent ${Deno.ppid}`;
+}
+
+/** Whether a process runs the script that stands for Deno where npm has run no install scripts. */
+function startsDeno({ pid }: ProcessRow): boolean {
+  try {
+    const [, script = ""] = Deno.readTextFileSync(`/proc/${pid}/cmdline`).split("\0");
+    return /\/deno$|\bdeno\/bin\.cjs$/.test(script);
+  } catch {
+    // It has ended, or is hidden from this user.
+    return false;
+  }
 }
 
 /** Whether a claim was made for an agent that this process works for. */

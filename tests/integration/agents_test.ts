@@ -1,9 +1,12 @@
 // Coding agents that work on one repository: `distrilock mcp` and `distrilock guard`, by the official client
 // of the Model Context Protocol. Each agent is a process of its own.
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
+import { hostname } from "node:os";
 import { fileURLToPath } from "node:url";
 import { connect } from "../../mod.ts";
+import { runCommand } from "../support/command.ts";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
+import { eventually, within } from "../support/eventually.ts";
 import { BOUND } from "../support/tools.ts";
 
 const PROGRAM = fileURLToPath(new URL("../support/agent_program.ts", import.meta.url));
@@ -154,6 +157,7 @@ Deno.test("what an agent cannot have is refused at once, and it hears what to do
   const long = `src/db/${"ü".repeat(100)}`;
   match(await claim([long]), /You have it already/);
   deepEqual(await agent.ask("hook", long), { code: 0, text: "" });
+  deepEqual(await agent.ask("hook", `src/db/${"x".repeat(300)}`), { code: 0, text: "" });
   const { agent: other } = await Agent.start("second", repository.path);
   stack.use(other);
   equal((await other.ask("hook", long) as unknown as { code: number }).code, 2);
@@ -328,4 +332,73 @@ Deno.test("an agent's claims at a daemon are free, without a grace, when a signa
     Deno.kill(pid, signal);
     await (await client.acquire("shop/src", { tree: true, wait: 15_000 })).release();
   }
+});
+
+Deno.test("a file of a working tree inside the repository has one claim, from above as from within", async () => {
+  using repository = newRepository();
+  const tree = `${repository.path}/src/db`;
+  Deno.mkdirSync(`${repository.path}/.git/worktrees/db`, { recursive: true });
+  Deno.writeTextFileSync(`${repository.path}/.git/worktrees/db/commondir`, "../..\n");
+  Deno.writeTextFileSync(`${tree}/.git`, "gitdir: ../../.git/worktrees/db\n");
+  await using above = (await Agent.start("first", repository.path)).agent;
+  await using within = (await Agent.start("second", tree)).agent;
+  const wish = { paths: [`${tree}/a.ts`], reason: "work" };
+  match(await above.ask("claim", wish), /is yours/);
+  match(await within.ask("claim", wish), /it is taken/);
+  deepEqual(await above.ask("hook", `${tree}/a.ts`), { code: 0, text: "" });
+  match(await above.ask("release", { paths: ["src/db/a.ts"] }), /^Released/m);
+  match(await within.ask("claim", wish), /is yours/);
+});
+
+Deno.test("guard knows an agent's own claim when a script of Node has started Deno", async () => {
+  using repository = newRepository();
+  Deno.mkdirSync(`${repository.path}/deno`);
+  const script =
+    'require("child_process").spawnSync(process.argv[2], process.argv.slice(3), { stdio: "inherit" })';
+  Deno.writeTextFileSync(`${repository.path}/deno/bin.cjs`, script);
+  await using agent = (await Agent.start("first", repository.path)).agent;
+  match(await agent.ask("claim", { paths: ["a"], reason: "work" }), /is yours/);
+  deepEqual(await agent.ask("guard", "a"), { code: 0, text: "a is yours\n" });
+});
+
+Deno.test("every answer tells an agent of a lost claim, and none of a wait for a released one", async () => {
+  using repository = newRepository();
+  using locks = temporaryDirectory();
+  await using daemon = await startDaemon(locks.path);
+  const { agent, pid } = await Agent.start("first", repository.path, `--server=${daemon.url}`);
+  await using _agent = agent;
+  // As a session that the agent has given up, and the daemon has not.
+  await using client = await connect(daemon.url, { name: "first", host: hostname(), pid });
+  match(await agent.ask("claim", { names: ["ticket"], reason: "work" }), /is yours/);
+  await rejects(client.acquire("shop:ticket", { wait: 1 }), { code: "TIMEOUT" });
+  equal(await agent.ask("release", { names: ["ticket"] }), "Released ticket");
+
+  const wish = { paths: ["a"], reason: "work" };
+  match(await agent.ask("claim", wish), /is yours/);
+  const token = String((await client.who("shop/a")).held[0]?.token);
+  equal((await runCommand(daemon.url, ["break", "shop/a", "--token", token, "--reason", "test"])).code, 0);
+  const refusal = () => agent.ask("claim", { paths: ["/etc"], reason: "work" });
+  await eventually("it hears of the loss", async () => /^You lost claim .*\n.*outside/.test(await refusal()));
+  await client.acquire("shop/a", { tree: true });
+  match(await agent.ask("claim", wish), /^a: a lost claim of yours/m);
+});
+
+Deno.test("guard gives up a silent daemon as other commands that only ask, and mcp does at a signal", async () => {
+  using repository = newRepository();
+  using silent = Deno.listen({ hostname: "127.0.0.1", port: 0 });
+  const url = `distrilock://127.0.0.1:${silent.addr.port}`;
+  const { agent, pid } = await Agent.start(
+    "first",
+    repository.path,
+    `--server=${url}`,
+    "--connect-timeout=1h",
+  );
+  await using _agent = agent;
+  // Its server may end before it answers.
+  const claimed = agent.ask("claim", { paths: ["a"], reason: "work" }).catch(() => {});
+  using _connection = await silent.accept();
+  Deno.kill(pid, "SIGTERM");
+  await within("the end of the claim", claimed);
+  const guarded = await runCommand(url, ["guard", `--server=${url}`, `${repository.path}/a`]);
+  deepEqual(guarded, await runCommand(url, ["who", "a"]));
 });

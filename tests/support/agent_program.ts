@@ -7,10 +7,13 @@
  */
 import { Client } from "@modelcontextprotocol/sdk/client/index.js";
 import { StdioClientTransport } from "@modelcontextprotocol/sdk/client/stdio.js";
+import { existsSync } from "node:fs";
 import { commandWords } from "./command.ts";
 
 const [name = "agent", ...options] = Deno.args;
-const [command, ...args] = commandWords(["mcp", ...options]);
+const words = commandWords(["mcp", ...options]);
+// As where npm has installed Deno without running its scripts.
+const [command, ...args] = existsSync("deno/bin.cjs") ? ["node", "deno/bin.cjs", ...words] as const : words;
 const client = new Client({ name, version: "1" });
 const transport = new StdioClientTransport({ command, args, env: Deno.env.toObject() });
 await client.connect(transport);
