@@ -627,7 +627,7 @@ export class EtcdStore implements Store {
   #withdraw(request: LocalRequest, refusal: Effect, { grants }: { readonly grants: boolean }): void {
     request.isLeaving = true;
     request.refusal = refusal;
-    this.#setDue(request, this.#now + TRY_ANSWER_MS);
+    this.#answerSoon(request);
     void this.#queue(request, async () => {
       if (request.state === "asking") return this.#refuse(request, refusal);
       if (request.state !== "waiting") return;
@@ -1096,7 +1096,7 @@ export class EtcdStore implements Store {
     if (conversion.reply.isGiven) return false;
     conversion.isLeaving = true;
     conversion.refusal = refusal;
-    this.#setDue(conversion, this.#now + TRY_ANSWER_MS);
+    this.#answerSoon(conversion);
     let isBack = false;
     await this.#queue(conversion.lock, async () => {
       isBack = await this.#takeConversionBack(conversion, refusal);
@@ -1676,7 +1676,11 @@ export class EtcdStore implements Store {
   }
 
   locksOf(session: SessionId): number {
-    return this.#sessions.all.get(session)?.requests.size ?? 0;
+    const requests = this.#sessions.all.get(session)?.requests;
+    // Refused ones stay while etcd is silent, and must not hold up a drain.
+    return requests?.values().some(({ state, isAnswered }) => state === "held" || !isAnswered)
+      ? requests.size
+      : 0;
   }
 
   repeats(session: SessionId, request: number): boolean {
@@ -2539,6 +2543,14 @@ export class EtcdStore implements Store {
     this.#undecided.delete(request);
     request.dueMs = dueMs;
     if (dueMs !== Infinity) this.#deadlines.add(request);
+  }
+
+  /** Sets the deadline for the answer to a withdrawn request. An earlier one stays [I-17]. */
+  #answerSoon(request: LocalRequest | LocalConversion): void {
+    const now = this.#now;
+    // At the end of a wait no answer is due yet.
+    const hasOne = request.dueMs > now && request.dueMs !== request.waitEndsMs;
+    this.#setDue(request, Math.min(now + TRY_ANSWER_MS, hasOne ? request.dueMs : Infinity));
   }
 
   #startLife(lock: LocalRequest, now = this.#now): void {

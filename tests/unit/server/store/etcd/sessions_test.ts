@@ -80,6 +80,33 @@ Deno.test("[I-15] EtcdStore ends a session that waits also when etcd was full be
   equal(stage.home("b").trouble, undefined);
 });
 
+Deno.test("[I-17] EtcdStore ends waits in time while etcd is silent, however often they are cancelled", async () => {
+  await using stage = new FakeEtcdStage({ leaseMs: 60_000 });
+  await playOnStores(stage, "a 1 PR -> +a1\nb 1 PR -> +b1");
+  stage.etcd.isDown = true;
+  const [a, session] = [stage.home("a"), "a" as SessionId];
+  a.convert({ session, request: 2, lock: 1, mode: "EX", waitMs: 1_000 }, 0);
+  a.acquire({ session, request: 3, names: ["y"], mode: "EX", waitMs: 1_000 }, 0);
+  for (let request = 4; stage.nowMs < 2_000;) {
+    await pass(stage, 500);
+    for (const target of [2, 3]) a.cancel(session, request++, target, stage.nowMs);
+  }
+  deepEqual(said(stage).filter((line) => /^refused/.test(line)), [
+    "refused a2 CANCELLED",
+    "refused a3 CANCELLED",
+  ]);
+});
+
+Deno.test("[P-51] EtcdStore gives a drain nothing to wait for in a session whose only request was refused", async () => {
+  await using stage = new FakeEtcdStage();
+  stage.etcd.isDown = true;
+  const [a, session] = [stage.home("a"), "a" as SessionId];
+  a.acquire({ session, request: 1, names: ["x"], mode: "EX", waitMs: 0 }, 0);
+  equal(a.locksOf(session), 1);
+  await pass(stage, 1_000);
+  deepEqual([said(stage), a.locksOf(session)], [["refused a1 STORE_UNAVAILABLE"], 0]);
+});
+
 for (const end of ["ends", "is suspended"]) {
   Deno.test(`[P-13] EtcdStore frees more locks than etcd deletes at once when their session ${end}`, async () => {
     await using stage = new FakeEtcdStage({ leaseMs: LEASE_MS });
