@@ -191,6 +191,8 @@ class Claims {
   readonly #held = new Map<number, Lock>();
   /** The last thing that happened to each claim since the last answer. */
   readonly #news = new Map<number, string>();
+  /** Numbers the claims: the ids of locks begin anew in each session. */
+  #count = 0;
   #client: Promise<Client> | undefined;
 
   constructor(repository: Repository, open: () => Promise<Client>, tell: (news: string) => void) {
@@ -211,11 +213,12 @@ class Claims {
         return "Nothing was claimed: these are too many paths, or too deep ones. Claim a directory above them.";
       }
       const client = await this.#connected();
-      const known = [...this.#held.values()].find((held) =>
+      const known = [...this.#held].find(([, held]) =>
         (held.mode === "EX" || mode === "PR") &&
         locks.every((lock) => held.names.some((name) => isAtOrAbove(name, lock)))
       );
-      if (known) return `You have it already, by claim ${known.id}`;
+      if (known) return `You have it already, by claim ${known[0]}`;
+      const id = ++this.#count;
       const lock = await client.acquire(locks, {
         mode,
         tree: true,
@@ -230,18 +233,18 @@ class Claims {
           const what = this.#describe(held.names);
           const news = `${waiter} waits for ${what}${why(by)}: release it as soon as you can`;
           // Once between two answers: others can wait as often as they like.
-          if (!this.#news.has(held.id)) this.#tell(news);
-          this.#news.set(held.id, news);
+          if (!this.#news.has(id)) this.#tell(news);
+          this.#news.set(id, news);
         },
       });
-      this.#held.set(lock.id, lock);
+      this.#held.set(id, lock);
       lock.signal.addEventListener("abort", () => {
-        if (!this.#held.delete(lock.id)) return;
-        const news = `You lost claim ${lock.id}, ${this.#describe(lock.names)}: do not write there any more`;
+        if (!this.#held.delete(id)) return;
+        const news = `You lost claim ${id}, ${this.#describe(lock.names)}: do not write there any more`;
         this.#tell(news);
-        this.#news.set(lock.id, news);
+        this.#news.set(id, news);
       });
-      return `Claim ${lock.id} is yours: ${this.#describe(lock.names)}. Release it as soon as you are done.`;
+      return `Claim ${id} is yours: ${this.#describe(lock.names)}. Release it as soon as you are done.`;
     } catch (error) {
       if (error instanceof UsageError) return `Nothing was claimed. ${error.message}`;
       if (!(error instanceof LockError)) throw error;
@@ -260,7 +263,9 @@ class Claims {
   }
 
   async release({ claim: id, paths, names }: z.infer<z.ZodObject<typeof RELEASE>>): Promise<string> {
-    const wanted = (paths ?? names) && this.#locksOf({ paths: paths ?? [], names: names ?? [] });
+    const listed = this.#locksOf({ paths: paths ?? [], names: names ?? [] });
+    // An empty list says nothing beside a number; by itself it must not stand for all claims.
+    const wanted = (id === undefined ? paths ?? names : listed.length > 0) && listed;
     const released = [...this.#held].filter(([held, lock]) =>
       (id === undefined || held === id) && (!wanted || lock.names.some((name) => wanted.includes(name)))
     );
@@ -281,7 +286,7 @@ class Claims {
     const states = await this.#states(client);
     const lines = states.flatMap(({ name, held, waiting, heldCount, waitingCount }) => {
       const shown = [
-        ...held.map((party) => `${whose(party, client)}, ${since(party, client)}${why(party)}`),
+        ...held.map((party) => `${this.#whose(party, client)}, ${since(party, client)}${why(party)}`),
         ...waiting.map((party) => `${who(party)} waits, ${since(party, client)}${why(party)}`),
       ].slice(0, LINES_PER_NAME_MAX);
       const more = Math.max(heldCount, held.length) + waitingCount - LINES_PER_NAME_MAX;
@@ -347,9 +352,9 @@ class Claims {
     }
     const holders = blockedBy.map((party) => {
       const what = party.path === undefined ? "" : `${this.#describe([party.path])}: `;
-      return `${what}${whose(party, client)}, ${since(party, client)}${why(party)}`;
+      return `${what}${this.#whose(party, client)}, ${since(party, client)}${why(party)}`;
     });
-    const advice = blockedBy.some(({ session }) => session === client.session)
+    const advice = blockedBy.some((party) => this.#isMine(party, client))
       ? "You have a part of it already: release that, and claim all at once."
       : code === "DEADLOCK"
       ? "They wait for what you have, or you wait for it already. Release what you have, and claim all at once."
@@ -364,6 +369,18 @@ class Claims {
     return names.map((name) => describeLock(this.#repository, name)).join(", ");
   }
 
+  #whose(party: Party, client: Client): string {
+    if (this.#isMine(party, client)) return "you";
+    return isThisProcess(party) ? "a lost claim of yours, which ends soon" : who(party);
+  }
+
+  /** After a drain a claim may live on in an earlier session. */
+  #isMine(party: Party, { session }: Client): boolean {
+    const isSame = ({ id, tokens }: Lock) =>
+      id === party.request && [...tokens.values()].includes(party.token ?? 0);
+    return party.session === session || (isThisProcess(party) && this.#held.values().some(isSame));
+  }
+
   /** An answer, after what happened to claims since the last one. */
   withNews(text: string): string {
     const lines = [...this.#news.values(), text];
@@ -372,10 +389,8 @@ class Claims {
   }
 }
 
-function whose(party: Party, { session }: Client): string {
-  if (party.session === session) return "you";
-  const isLost = party.client?.pid === Deno.pid && party.client.host === hostname();
-  return isLost ? "a lost claim of yours, which ends soon" : who(party);
+function isThisProcess({ client }: Party): boolean {
+  return client?.pid === Deno.pid && client.host === hostname();
 }
 
 function who({ client, session }: Party): string {

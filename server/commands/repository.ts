@@ -59,16 +59,22 @@ export function repositoriesOf(words: Words, path: string): Repository[] {
   const here = findRepository(words);
   const roots = new Set(rootsAbove(withoutLinks(resolve(path))));
   if (targetIn(here, resolve(path))) roots.add(here.root);
-  return [...roots].map((root) => repositoryAt(words, root));
+  return [...roots].map((root) => {
+    const isInner = root.startsWith(`${here.root}/`) && isThere(join(here.root, ".git"));
+    return repositoryAt(words, root, { isSubmodule: isInner && !isTreeOf(here, root) });
+  });
 }
 
-/** Returns the nearest working tree of a repository that has a path: one may lie inside another. */
+/** Returns the nearest working tree of a repository that has a path: it may be beside this one, or in it. */
 export function treeOf(repository: Repository, path: string): Repository {
-  const { root } = repository;
-  if (!isThere(join(root, ".git"))) return repository;
-  const gitOf = (tree: string) => withoutLinks(sharedGitDirectory(tree));
-  const trees = rootsAbove(targetIn(repository, resolve(root, path)) ?? root);
-  return { ...repository, root: trees.find((tree) => gitOf(tree) === gitOf(root)) ?? root };
+  const absolute = resolve(repository.root, path);
+  const trees = [absolute, dirname(absolute)].flatMap((each) => rootsAbove(withoutLinks(each)));
+  return { ...repository, root: trees.find((tree) => isTreeOf(repository, tree)) ?? repository.root };
+}
+
+function isTreeOf({ root }: Repository, tree: string): boolean {
+  const gitOf = (top: string) => withoutLinks(sharedGitDirectory(top));
+  return isThere(join(root, ".git")) && gitOf(tree) === gitOf(root);
 }
 
 /** Returns the directories at and above a path that are working trees, the nearest first. */
@@ -77,13 +83,15 @@ function rootsAbove(path: string): string[] {
   return isThere(join(path, ".git")) ? [path, ...above] : above;
 }
 
-function repositoryAt(words: Words, root: string): Repository {
+/** `isSubmodule`: `--repository` names the repository around it. */
+function repositoryAt(words: Words, root: string, { isSubmodule = false } = {}): Repository {
   const isRepository = isThere(join(root, ".git"));
   const git = isRepository ? sharedGitDirectory(root) : join(root, ".git");
   const isShared = words.text("server") !== undefined || words.text("directory") !== undefined;
   // Of `shop/.git`, `shop/.bare` and `shop.git` all working trees are those of `shop`.
   const own = basename(git).startsWith(".") ? basename(dirname(git)) : basename(git, ".git");
-  const name = words.text("repository") ?? (isShared ? own || "root" : "repository");
+  const given = isSubmodule ? undefined : words.text("repository");
+  const name = given ?? (isShared ? own || "root" : "repository");
   const directory = words.text("directory") ??
     (isRepository ? join(git, "distrilock") : join(root, ".distrilock"));
   return { root, name, directory: resolve(directory) };

@@ -5,7 +5,7 @@ import { hostname } from "node:os";
 import { fileURLToPath } from "node:url";
 import { connect } from "../../mod.ts";
 import { runCommand } from "../support/command.ts";
-import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
+import { startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";
 import { BOUND } from "../support/tools.ts";
 
@@ -348,6 +348,13 @@ Deno.test("a file of a working tree inside the repository has one claim, from ab
   deepEqual(await above.ask("hook", `${tree}/a.ts`), { code: 0, text: "" });
   match(await above.ask("release", { paths: ["src/db/a.ts"] }), /^Released/m);
   match(await within.ask("claim", wish), /is yours/);
+  Deno.symlinkSync("../b.ts", `${tree}/link`);
+  const [, claim] = /Claim (\d+)/.exec(await above.ask("claim", { ...wish, paths: ["src/b.ts"] })) ?? [];
+  for (const path of ["../b.ts", "link"]) {
+    match(await within.ask("claim", { ...wish, paths: [path] }), /it is taken/);
+  }
+  match(await above.ask("release", { paths: [] }), /^You have no claim of these/m);
+  match(await above.ask("release", { claim: Number(claim), names: [] }), /^Released src\/b.ts/m);
 });
 
 Deno.test("guard knows an agent's own claim when a script of Node has started Deno", async () => {
@@ -401,4 +408,36 @@ Deno.test("guard gives up a silent daemon as other commands that only ask, and m
   await within("the end of the claim", claimed);
   const guarded = await runCommand(url, ["guard", `--server=${url}`, `${repository.path}/a`]);
   deepEqual(guarded, await runCommand(url, ["who", "a"]));
+});
+
+Deno.test("a claim stays the agent's own when its daemon is drained, and started again", async () => {
+  using repository = newRepository();
+  using locks = temporaryDirectory();
+  await using first = await startDaemonProcess(locks.path, ["--drain-timeout=1s"]);
+  await using agent = (await Agent.start("first", repository.path, `--server=${first.url}`)).agent;
+  const claim = (path: string) => agent.ask("claim", { paths: [path], reason: "work" });
+  match(await claim("src/a"), /is yours/);
+  equal((await runCommand(first.url, ["drain"])).code, 0);
+  await first.status;
+  await using _next = await startDaemonProcess(locks.path, [`--address=127.0.0.1:${first.tcpPort}`]);
+  match(await claim("b"), /is yours/);
+  await eventually(
+    "both are its own",
+    async () => /^b: you, .*\nsrc\/a: you, /.test(await agent.ask("claims")),
+  );
+  match(await claim("src"), /You have a part of it already/);
+  match(await agent.ask("release"), /^Released src\/a, b$/m);
+});
+
+Deno.test("guard does not take the paths of a submodule for those of the named repository", async () => {
+  using repository = newRepository();
+  Deno.mkdirSync(`${repository.path}/lib/.git`, { recursive: true });
+  using locks = temporaryDirectory();
+  await using daemon = await startDaemon(locks.path);
+  await using client = await connect(daemon.url);
+  await client.acquire(["named/src", "named/lib/b"], { tree: true });
+  for (const [path, code] of [["lib/src/a", 0], ["lib/b", 2], ["src/a", 2]] as const) {
+    const words = ["guard", `--server=${daemon.url}`, "--repository=named", path];
+    equal((await runCommand(daemon.url, words, { before: ["env", "-C", repository.path] })).code, code, path);
+  }
 });
