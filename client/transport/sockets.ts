@@ -6,7 +6,6 @@
  */
 import { Buffer } from "node:buffer";
 import { connect, isIP, type Socket } from "node:net";
-import process from "node:process";
 import type { Duplex } from "node:stream";
 import { connect as connectTls } from "node:tls";
 import { LineFrames } from "../protocol/frames.ts";
@@ -62,7 +61,8 @@ export function socketOpener(
     };
     return (events) => open(new DenoTlsStream(secure), "connect", events, signal);
   }
-  if (isIP(host) !== 0 && /^1\.[0-3]\./.test(process.versions.bun ?? "")) {
+  // Not imported: that would make the standard streams of Node non-blocking.
+  if (isIP(host) !== 0 && /^1\.[0-3]\./.test(globalThis.process?.versions?.bun ?? "")) {
     throw unsupported("Bun before 1.4 may take any host's certificate for an IP address; want a host name");
   }
   // An IP address is no server name (RFC 6066 section 3): the certificate is checked against the address
