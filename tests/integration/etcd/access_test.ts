@@ -107,6 +107,13 @@ async function enableUsers(cluster: EtcdCluster): Promise<void> {
   await askAuth(cluster, "enable", {});
 }
 
+/** Starts a daemon as one of those users; its password is in a file of `directory`. */
+function startAs({ urls }: EtcdCluster, directory: string, user: string) {
+  const file = Deno.makeTempFileSync({ dir: directory });
+  Deno.writeTextFileSync(file, `${user}-secret\n`);
+  return startDaemonProcess(directory, ["--etcd", urls, "--etcd-user", user, "--etcd-password-file", file]);
+}
+
 function login({ urls }: EtcdCluster, name: string): GrpcCalls {
   const user = { name, password: () => `${name}-secret` };
   return new GrpcCalls({ endpoints: [urls], callMs: 2_000, user });
@@ -279,13 +286,10 @@ Deno.test({
   ignore: NO_ETCD !== undefined,
   async fn() {
     using directory = temporaryDirectory();
-    const file = `${directory.path}/password`;
     const [name, role] = ["distrilock", "locks"];
-    Deno.writeTextFileSync(file, "distrilock-secret\n");
     await using cluster = await EtcdCluster.start({ members: 1, flags: ["--bcrypt-cost", "4"] });
     await enableUsers(cluster);
-    const flags = ["--etcd", cluster.urls, "--etcd-user", name, "--etcd-password-file", file];
-    await using daemon = await startDaemonProcess(directory.path, flags);
+    await using daemon = await startAs(cluster, directory.path, "distrilock");
     const ask = async (path: string, init?: RequestInit) => {
       const response = await fetch(`http://127.0.0.1:${daemon.httpPort}${path}`, init);
       return `${response.status} ${await response.text()}`;
@@ -323,14 +327,8 @@ Deno.test({
     using directory = temporaryDirectory();
     await using cluster = await EtcdCluster.start({ members: 1, flags: ["--bcrypt-cost", "4"] });
     await enableUsers(cluster);
-    const startAs = (user: string) => {
-      const file = `${directory.path}/${user}`;
-      Deno.writeTextFileSync(file, `${user}-secret\n`);
-      const flags = ["--etcd", cluster.urls, "--etcd-user", user, "--etcd-password-file", file];
-      return startDaemonProcess(directory.path, flags);
-    };
-    await using refused = await startAs("distrilock");
-    await using healthy = await startAs("root");
+    await using refused = await startAs(cluster, directory.path, "distrilock");
+    await using healthy = await startAs(cluster, directory.path, "root");
     await using peer = await connectRaw(refused, "tcp");
     ok((await peer.ask({ id: 1, op: "acquire", name: "released" })).ok);
     const urls = [refused, healthy].map(({ tcpPort }) => `distrilock://127.0.0.1:${tcpPort}`);
@@ -352,13 +350,10 @@ Deno.test({
   ignore: NO_ETCD !== undefined,
   async fn() {
     using directory = temporaryDirectory();
-    const file = `${directory.path}/password`;
-    Deno.writeTextFileSync(file, "distrilock-secret\n");
     await using cluster = await EtcdCluster.start({ members: 1, flags: ["--bcrypt-cost", "4"] });
     await enableUsers(cluster);
-    const flags = ["--etcd", cluster.urls, "--etcd-user", "distrilock", "--etcd-password-file", file];
-    await using first = await startDaemonProcess(directory.path, flags);
-    await using second = await startDaemonProcess(directory.path, flags);
+    await using first = await startAs(cluster, directory.path, "distrilock");
+    await using second = await startAs(cluster, directory.path, "distrilock");
     await eventually("it follows etcd", () => second.log.some(({ event }) => event === "etcd.following"));
     await using peer = await connectRaw(first, "tcp", { hello: false });
     const { session, secret } = await peer.ask({ id: 1, op: "hello", version: 1, grace: 60_000 });
@@ -383,11 +378,8 @@ Deno.test({
   ignore: NO_ETCD !== undefined,
   async fn() {
     using directory = temporaryDirectory();
-    const file = `${directory.path}/password`;
-    Deno.writeTextFileSync(file, "distrilock-secret\n");
     await using cluster = await EtcdCluster.start({ members: 1, flags: ["--bcrypt-cost", "4"] });
-    const flags = ["--etcd", cluster.urls, "--etcd-user", "distrilock", "--etcd-password-file", file];
-    await using daemon = await startDaemonProcess(directory.path, flags);
+    await using daemon = await startAs(cluster, directory.path, "distrilock");
     await using client = await connect(`distrilock://127.0.0.1:${daemon.tcpPort}`);
     const held = await client.acquire("held");
     const disable = async () => {
