@@ -274,8 +274,8 @@ export function agentOwner(): string {
 /** Whether a process runs the script that stands for Deno where npm has run no install scripts. */
 function startsDeno({ pid }: ProcessRow): boolean {
   try {
-    const [, script = ""] = Deno.readTextFileSync(`/proc/${pid}/cmdline`).split("\0");
-    return /\/deno$|\bdeno\/bin\.cjs$/.test(script);
+    const [program = "", script = ""] = Deno.readTextFileSync(`/proc/${pid}/cmdline`).split("\0");
+    return basename(program) === "node" && /\/deno$|\bdeno\/bin\.cjs$/.test(script);
   } catch {
     // It has ended, or is hidden from this user.
     return false;
