@@ -42,6 +42,7 @@ export async function withClient<T>(
  */
 export const REACH_MS = 60_000;
 
+/** How a command connects, beside what its user has chosen. */
 export type ClientOptions =
   & Pick<ConnectOptions, "name" | "grace" | "reconnect" | "signal" | "connectTimeoutMs">
   & {

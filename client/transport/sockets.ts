@@ -61,7 +61,7 @@ export function socketOpener(
     };
     return (events) => open(new DenoTlsStream(secure), "connect", events, signal);
   }
-  // Not imported: that would make the standard streams of Node non-blocking.
+  // `process` is not imported: that would make the standard streams of Node non-blocking.
   if (isIP(host) !== 0 && /^1\.[0-3]\./.test(globalThis.process?.versions?.bun ?? "")) {
     throw unsupported("Bun before 1.4 may take any host's certificate for an IP address; want a host name");
   }
