@@ -11,14 +11,15 @@ import { StdioServerTransport } from "@modelcontextprotocol/sdk/server/stdio.js"
 import type { RequestHandlerExtra } from "@modelcontextprotocol/sdk/shared/protocol.js";
 import type { ServerNotification, ServerRequest } from "@modelcontextprotocol/sdk/types.js";
 import { hostname } from "node:os";
+import { resolve } from "node:path";
 import process from "node:process";
 import { z } from "zod";
 import type { Client } from "../../client/client.ts";
 import { UsageError, type Words } from "../../client/cli/command.ts";
 import { age } from "../../client/cli/output.ts";
-import { LockError } from "../../client/errors.ts";
+import { LockError, LockLostError } from "../../client/errors.ts";
 import type { Lock } from "../../client/lock.ts";
-import { BLOCKED_BY_MAX, NAMES_PER_REQUEST_MAX } from "../../client/protocol/limits.ts";
+import { BLOCKED_BY_MAX, NAMES_PER_REQUEST_MAX, TEXT_BYTES_MAX } from "../../client/protocol/limits.ts";
 import type { NameState, Party } from "../../client/protocol/messages.ts";
 import { clientText } from "../../client/protocol/text.ts";
 import { SOFTWARE_VERSION } from "../../client/protocol/version.ts";
@@ -64,7 +65,7 @@ const CLAIM = {
   names: z.array(z.string().min(1)).optional().describe(
     "Things that are no files, by a name that others would choose too: ticket/42, port/3000, release",
   ),
-  reason: z.string().min(1).max(200).describe("What you are doing, for those who have to wait"),
+  reason: z.string().min(1).describe("What you are doing, in a few words, for those who have to wait"),
   access: z.enum(["write", "read"]).optional().describe(
     "write (default): nobody else can claim it. read: others can claim it for read, but not for write",
   ),
@@ -100,20 +101,20 @@ export async function serveAgent(words: Words): Promise<void> {
   const open = () => {
     // Known when the agent has introduced itself, which it has done before it calls a tool.
     const agent = server.server.getClientVersion()?.name ?? "agent";
-    return openClaims(words, repository, { ...options, name: agent.slice(0, 64) });
+    return openClaims(words, repository, { ...options, name: asLine(agent.slice(0, 64)) });
   };
   const claims = new Claims(repository, open, (news) => {
     // Clients that show no messages hear it with the next answer.
     server.sendLoggingMessage({ level: "notice", data: news }).catch(() => {});
   });
   addTools(server, claims);
-  const ended = new Promise((resolve) => {
-    process.stdin.once("end", resolve);
-    process.stdin.once("close", resolve);
+  const ended = new Promise((end) => {
+    process.stdin.once("end", end);
+    process.stdin.once("close", end);
     // The agent has ended before it read an answer.
-    process.stdout.on("error", resolve);
+    process.stdout.on("error", end);
     // Without a farewell a daemon would keep the claims for their grace.
-    for (const signal of ["SIGTERM", "SIGINT", "SIGHUP"]) process.once(signal, resolve);
+    for (const signal of ["SIGTERM", "SIGINT", "SIGHUP"]) process.once(signal, end);
   });
   await server.connect(new StdioServerTransport());
   await ended;
@@ -189,6 +190,8 @@ class Claims {
   readonly #tell: (news: string) => void;
   readonly #owner = agentOwner();
   readonly #held = new Map<number, Lock>();
+  /** The absolute paths as they were claimed. One that has become a link now stands for another lock. */
+  readonly #paths = new WeakMap<Lock, readonly string[]>();
   /** The last thing that happened to each claim since the last answer. */
   readonly #news = new Map<number, string>();
   /** Numbers the claims: the ids of locks begin anew in each session. */
@@ -214,7 +217,7 @@ class Claims {
       }
       const client = await this.#connected();
       const known = [...this.#held].find(([, held]) =>
-        (held.mode === "EX" || mode === "PR") &&
+        held.held && (held.mode === "EX" || mode === "PR") &&
         locks.every((lock) => held.names.some((name) => isAtOrAbove(name, lock)))
       );
       if (known) return `You have it already, by claim ${known[0]}`;
@@ -222,7 +225,7 @@ class Claims {
       const lock = await client.acquire(locks, {
         mode,
         tree: true,
-        reason,
+        reason: asLine(reason),
         // So that it never waits for itself, and `guard` knows whose the claim is.
         owner: this.#owner,
         wait: waitMs,
@@ -238,6 +241,7 @@ class Claims {
         },
       });
       this.#held.set(id, lock);
+      this.#paths.set(lock, paths.map((path) => resolve(this.#repository.root, path)));
       lock.signal.addEventListener("abort", () => {
         if (!this.#held.delete(id)) return;
         const news = `You lost claim ${id}, ${this.#describe(lock.names)}: do not write there any more`;
@@ -263,22 +267,47 @@ class Claims {
   }
 
   async release({ claim: id, paths, names }: z.infer<z.ZodObject<typeof RELEASE>>): Promise<string> {
-    const listed = this.#locksOf({ paths: paths ?? [], names: names ?? [] });
     // An empty list says nothing beside a number; by itself it must not stand for all claims.
-    const wanted = (id === undefined ? paths ?? names : listed.length > 0) && listed;
-    const released = [...this.#held].filter(([held, lock]) =>
-      (id === undefined || held === id) && (!wanted || lock.names.some((name) => wanted.includes(name)))
+    const isListed = id === undefined ? paths ?? names : paths?.length || names?.length;
+    const listed = this.#claimsOf({ paths: paths ?? [], names: names ?? [] });
+    const chosen = [...this.#held].filter(([held, lock]) =>
+      (id === undefined || held === id) && (!isListed || listed.includes(lock))
     );
-    if (released.length === 0) {
-      const which = id === undefined ? wanted ? "claim of these paths or names" : "claims" : `claim ${id}`;
+    if (chosen.length === 0) {
+      const which = id === undefined ? isListed ? "claim of these paths or names" : "claims" : `claim ${id}`;
       return `You have no ${which}`;
     }
-    for (const [held, lock] of released) {
-      this.#held.delete(held);
-      await lock[Symbol.asyncDispose]();
-      this.#news.delete(held);
+    const faults = await Promise.all(chosen.map(([held, lock]) => this.#release(held, lock)));
+    const released = chosen.filter((_, index) => !faults[index]).flatMap(([, lock]) => lock.names);
+    const done = released.length > 0 ? `Released ${this.#describe(released)}` : undefined;
+    return [done, ...faults].filter((line) => line !== undefined).join("\n");
+  }
+
+  #claimsOf({ paths, names }: Pick<Wish, "paths" | "names">): Lock[] {
+    const held = [...this.#held.values()];
+    const claimedAs = (path: string) =>
+      held.filter((lock) => this.#paths.get(lock)?.includes(resolve(this.#repository.root, path)));
+    const locks = this.#locksOf({ paths: paths.filter((path) => claimedAs(path).length === 0), names });
+    return [
+      ...paths.flatMap(claimedAs),
+      ...held.filter((lock) => lock.names.some((name) => locks.includes(name))),
+    ];
+  }
+
+  /** Resolves to what went wrong, if anything did. */
+  async #release(id: number, lock: Lock): Promise<string | undefined> {
+    const claim = `Claim ${id}, ${this.#describe(lock.names)},`;
+    this.#held.delete(id);
+    try {
+      return void await lock.release();
+    } catch (error) {
+      if (!(error instanceof LockError)) throw error;
+      if (error instanceof LockLostError) return `${claim} was lost before: others may have written there`;
+      this.#held.set(id, lock);
+      return `${claim} may still keep others out: do not write there, and release it again. ${error.message}`;
+    } finally {
+      this.#news.delete(id);
     }
-    return `Released ${this.#describe(released.flatMap(([, lock]) => lock.names))}`;
   }
 
   async list(): Promise<string> {
@@ -387,6 +416,12 @@ class Claims {
     this.#news.clear();
     return lines.join("\n");
   }
+}
+
+/** Returns the beginning of a text as one line that the protocol accepts. */
+function asLine(text: string): string {
+  const line = text.toWellFormed().replace(/[\p{Cc}\p{Bidi_Control} ]+/gu, " ");
+  return line.slice(0, new TextEncoder().encodeInto(line, new Uint8Array(TEXT_BYTES_MAX)).read);
 }
 
 function isThisProcess({ client }: Party): boolean {

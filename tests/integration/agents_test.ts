@@ -6,6 +6,7 @@ import { fileURLToPath } from "node:url";
 import { connect } from "../../mod.ts";
 import { runCommand } from "../support/command.ts";
 import { startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
+import { EtcdCluster, NO_ETCD } from "../support/etcd_cluster.ts";
 import { eventually, within } from "../support/eventually.ts";
 import { BOUND } from "../support/tools.ts";
 
@@ -357,6 +358,24 @@ Deno.test("a file of a working tree inside the repository has one claim, from ab
   match(await above.ask("release", { claim: Number(claim), names: [] }), /^Released src\/b.ts/m);
 });
 
+Deno.test("a claim is released by its path, whatever has become of that", async () => {
+  using repository = newRepository();
+  await using agent = (await Agent.start("first", repository.path)).agent;
+  for (const path of ["current", "src"]) {
+    match(await agent.ask("claim", { paths: [path], reason: "work" }), /is yours/);
+  }
+  Deno.symlinkSync("src", `${repository.path}/current`);
+  equal(await agent.ask("release", { paths: ["./current"] }), "Released current");
+  equal(await agent.ask("release", { paths: ["src"] }), "Released src");
+});
+
+Deno.test("an agent's reason may have several lines, and any length", async () => {
+  using repository = newRepository();
+  await using agent = (await Agent.start("first", repository.path)).agent;
+  match(await agent.ask("claim", { paths: ["a"], reason: `one\r\n\ttwo ${"語".repeat(300)}` }), /is yours/);
+  match(await agent.ask("claims"), /^a: you, .* \(one two 語{82}\)$/);
+});
+
 Deno.test("guard knows an agent's own claim when a script of Node has started Deno", async () => {
   using repository = newRepository();
   Deno.mkdirSync(`${repository.path}/deno`);
@@ -388,6 +407,26 @@ Deno.test("every answer tells an agent of a lost claim, and none of a wait for a
   await eventually("it hears of the loss", async () => /^You lost claim .*\n.*outside/.test(await refusal()));
   await client.acquire("shop/a", { tree: true });
   match(await agent.ask("claim", wish), /^a: a lost claim of yours/m);
+});
+
+Deno.test({
+  name: "an agent hears when its daemon cannot release a claim, and can release it later",
+  ignore: NO_ETCD !== undefined,
+  async fn() {
+    using repository = newRepository();
+    await using cluster = await EtcdCluster.start({ members: 1 });
+    await using daemon = await startDaemonProcess(repository.path, ["--etcd", cluster.urls]);
+    await using agent = (await Agent.start("first", repository.path, `--server=${daemon.url}`)).agent;
+    const wish = { paths: ["a"], reason: "work" };
+    match(await agent.ask("claim", wish), /is yours/);
+    const member = await cluster.leader();
+    member.signal("SIGSTOP");
+    match(await agent.ask("release"), /^Claim 1, a, may still keep others out.* etcd does not answer$/);
+    match(await agent.ask("claim", wish), /^Nothing was claimed/);
+    member.signal("SIGCONT");
+    await eventually("it is released", async () => await agent.ask("release") === "Released a");
+    equal(await agent.ask("release"), "You have no claims");
+  },
 });
 
 Deno.test("guard gives up a silent daemon as other commands that only ask, and mcp does at a signal", async () => {
