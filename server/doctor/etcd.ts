@@ -8,7 +8,8 @@
  * @module
  */
 import { SYSTEM_CLOCK } from "../base/clock.ts";
-import { type EtcdCalls, EtcdFault, type MemberStatus, put, remove } from "../store/etcd/calls.ts";
+import { EtcdFault, type MemberStatus, put, remove } from "../store/etcd/calls.ts";
+import type { GrpcCalls } from "../store/etcd/grpc_calls.ts";
 import { type Finding, findings } from "./finding.ts";
 
 /** If the trial is interrupted, its lease ends after this many seconds. */
@@ -25,7 +26,7 @@ const HOLLOW_BYTES = 2 ** 28;
 const SOUND: Readonly<Record<number, number>> = { 4: 38, 5: 23 };
 
 /** Examines a cluster; `prefix` is that of all keys. */
-export async function examineCluster(calls: EtcdCalls, prefix: string): Promise<Finding[]> {
+export async function examineCluster(calls: GrpcCalls, prefix: string): Promise<Finding[]> {
   const [members, isFull] = await Promise.all([calls.status(), orFault(() => calls.isFull())]);
   const trial = await orFault(async () => {
     const key = `${prefix}doctor/${crypto.randomUUID()}`;
@@ -37,7 +38,12 @@ export async function examineCluster(calls: EtcdCalls, prefix: string): Promise<
     await calls.revokeLease(lease);
     return SYSTEM_CLOCK.now() - sinceMs;
   });
-  return judgeCluster({ members, isFull: isFull instanceof EtcdFault ? undefined : isFull, trial });
+  const found = judgeCluster({ members, isFull: isFull instanceof EtcdFault ? undefined : isFull, trial });
+  if (calls.isUserIgnored) {
+    const text = "etcd asks for no password, so --etcd-user protects nothing";
+    found.push(findings("user").warn(text, "give all daemons their user, then etcdctl auth enable"));
+  }
+  return found;
 }
 
 async function orFault<T>(work: () => Promise<T>): Promise<T | EtcdFault> {

@@ -6,7 +6,7 @@
  * @module
  */
 import { Timers } from "../../server/base/deadlines.ts";
-import { SILENT_LOG } from "../../server/base/log.ts";
+import { type Log, SILENT_LOG } from "../../server/base/log.ts";
 import type { EtcdCalls } from "../../server/store/etcd/calls.ts";
 import { EtcdStore } from "../../server/store/etcd/etcd_store.ts";
 import { DirectoryStore } from "../../server/store/directory/directory_store.ts";
@@ -151,6 +151,7 @@ export interface EtcdStageOptions {
   readonly calls: () => EtcdCalls;
   readonly leaseMs?: number;
   readonly limits?: Partial<typeof LIMITS>;
+  readonly log?: Log;
   readonly wake?: () => void;
   /** Hears all effects as well, with the number of the store. */
   readonly deliver?: (effect: StoreEffect, store: number) => void;
@@ -181,7 +182,7 @@ export class EtcdStage extends StoreStage {
         run: `run-${index}`,
         host,
         daemon: `daemon-${index}`,
-        log: SILENT_LOG,
+        log: options.log ?? SILENT_LOG,
         emit: (effect) => {
           this.effects.push(effect);
           deliver?.(effect, index);

@@ -1352,6 +1352,7 @@ export class EtcdStore implements Store {
   #answer(request: LocalRequest, effect: Effect): void {
     if (request.isAnswered) return;
     request.isAnswered = true;
+    if (request.state !== "held" && request.state !== "ended") request.session.refused.add(request);
     this.#settle(request.session, request);
     if (!request.session.isSilent) this.#emit(effect);
   }
@@ -1382,6 +1383,7 @@ export class EtcdStore implements Store {
     // It counts for no limit from now on, so it must not stay behind others.
     if (request.sending) this.#order.leave(request.sending);
     if (request.inLane) this.#lanes.leave(request.inLane);
+    session.refused.delete(request);
     if (session.requests.delete(id)) {
       session.names -= wanted.names.length;
       this.#used.add(session.account, -wanted.names.length);
@@ -1675,12 +1677,9 @@ export class EtcdStore implements Store {
     this.#emit({ type: "session-gone", session: session.id, message, isResumable: isMoved });
   }
 
-  locksOf(session: SessionId): number {
-    const requests = this.#sessions.all.get(session)?.requests;
-    // Refused ones stay while etcd is silent, and must not hold up a drain.
-    return requests?.values().some(({ state, isAnswered }) => state === "held" || !isAnswered)
-      ? requests.size
-      : 0;
+  locksOf(id: SessionId): number {
+    const session = this.#sessions.all.get(id);
+    return session ? session.requests.size - session.refused.size : 0;
   }
 
   repeats(session: SessionId, request: number): boolean {
@@ -1771,10 +1770,9 @@ export class EtcdStore implements Store {
 
   countsOf(id: SessionId): { readonly locks: number; readonly waits: number } {
     let [locks, waits] = [0, 0];
-    for (const { state, conversion } of this.#sessions.all.get(id)?.requests.values() ?? []) {
-      if (state === "held") locks++;
-      else waits++;
-      if (conversion) waits++;
+    for (const request of this.#sessions.all.get(id)?.requests.values() ?? []) {
+      if (request.state === "held") locks++;
+      if (request.isAwaited) waits++;
     }
     return { locks, waits };
   }
@@ -1785,7 +1783,9 @@ export class EtcdStore implements Store {
 
   get waiterCount(): number {
     let count = 0;
-    for (const session of this.#sessions.all.values()) count += session.waits();
+    for (const { requests } of this.#sessions.all.values()) {
+      for (const { isAwaited, places } of requests.values()) if (isAwaited) count += places.length;
+    }
     return count;
   }
 
@@ -2313,7 +2313,7 @@ export class EtcdStore implements Store {
     const untilMs = Math.min(this.#silentMs, arrivedMs + TURN_MS_MAX);
     const mayWait = asker && lock !== undefined && !isConvert && now < untilMs;
     if (!mayWait || !this.#sessions.isQueued(asker)) {
-      return this.#give(reply, unavailable(reply, what, this.#sessions.denied));
+      return this.#give(reply, unavailable(reply, what, this.#sessions.refusal));
     }
     reply.dueMs = now + TRY_ANSWER_MS;
     this.#deadlines.add(reply);
@@ -2325,7 +2325,7 @@ export class EtcdStore implements Store {
     if (state === "waiting" && !isLeaving) {
       // One that never waited in etcd has its lock there, and waits for the renewal of its lease.
       const refusal = request.waitCreated === 0
-        ? unavailable(wanted, `lock ${describeWish(request)}`, this.#sessions.denied)
+        ? unavailable(wanted, `lock ${describeWish(request)}`, this.#sessions.refusal)
         : this.#blocked(request, "TIMEOUT");
       return this.#withdraw(request, refusal, { grants: true });
     }
@@ -2340,7 +2340,11 @@ export class EtcdStore implements Store {
       ? timeout
       : now < this.#silentMs && this.available && !this.#sessions.noSpace
       ? tooLate(wanted, `lock ${describeWish(request)}`)
-      : unavailable(wanted, `lock ${describeWish(request)}`, this.#sessions.denied ?? this.#sessions.noSpace);
+      : unavailable(
+        wanted,
+        `lock ${describeWish(request)}`,
+        this.#sessions.refusal ?? this.#sessions.noSpace,
+      );
     this.#answer(request, refusal);
     if (isLeaving) return;
     this.#withdraw(request, refusal, { grants: false });
@@ -2362,7 +2366,7 @@ export class EtcdStore implements Store {
       const own = () =>
         isWaiting
           ? this.#blockedConversion(conversion, "TIMEOUT")
-          : unavailable(reply, reply.what, this.#sessions.denied);
+          : unavailable(reply, reply.what, this.#sessions.refusal);
       this.#give(reply, refusal ?? own());
     }
   }

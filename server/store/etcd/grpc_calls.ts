@@ -216,6 +216,11 @@ export class GrpcCalls implements EtcdCalls {
     });
   }
 
+  /** Whether a user is given, and etcd asked for none at the last login. */
+  get isUserIgnored(): boolean {
+    return this.#endpoints.isUserIgnored;
+  }
+
   close(): void {
     this.#endpoints.close();
   }
@@ -403,6 +408,10 @@ class Endpoints {
   /** Aborted when the calls are closed. */
   get signal(): AbortSignal {
     return this.#ended.signal;
+  }
+
+  get isUserIgnored(): boolean {
+    return this.#token === "";
   }
 
   /** The member in use. */

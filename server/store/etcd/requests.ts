@@ -95,6 +95,11 @@ export class LocalRequest implements Timed {
     session.names += names.length;
   }
 
+  /** Whether its client waits for the answer to it, or to its conversion. */
+  get isAwaited(): boolean {
+    return !this.isAnswered || this.conversion?.reply.isGiven === false;
+  }
+
   get conversion(): LocalConversion | undefined {
     return this.#conversion;
   }

@@ -85,6 +85,8 @@ export class EtcdSession {
   readonly requests = new Map<number, LocalRequest>();
   /** The number of their names. */
   names = 0;
+  /** Those of them that were refused. They stay until etcd has withdrawn them, and count for limits only. */
+  readonly refused = new Set<LocalRequest>();
   /** The greatest id of its acquires. */
   highestId = 0;
   /** The ids of the acquires that it has brought from another daemon. Lower ones may be new to etcd. */
@@ -143,7 +145,7 @@ export class EtcdSession {
    * Returns the number of names for which it waits, as far as known; only for requests with lower ids than
    * `before`.
    */
-  waits(before = Infinity): number {
+  waits(before: number): number {
     let count = 0;
     for (const { id, state, places, conversion } of this.requests.values()) {
       if (id < before && (state === "waiting" || state === "asking")) count += places.length;
@@ -200,6 +202,8 @@ export class EtcdSessions {
    * were cut off. It renews no lease, though etcd may allow that: keys that it cannot delete would stay.
    */
   denied: EtcdFault | undefined;
+  /** Why the last call was refused, if that may pass by itself, as overload does. */
+  #overload: EtcdFault | undefined;
   readonly #options: EtcdStoreOptions;
   readonly #layout: Layout;
   readonly #work: BackgroundWork;
@@ -245,8 +249,13 @@ export class EtcdSessions {
     return Math.min(this.denied ? Infinity : this.#leases.nextDueMs, this.#checkDueMs);
   }
 
+  /** Why calls are repeated although etcd answers them. */
+  get refusal(): EtcdFault | undefined {
+    return this.denied ?? this.#overload;
+  }
+
   /** Makes the answer to a resume that etcd has refused, or left unanswered. */
-  cannotResume(why = this.denied?.message ?? "etcd does not answer"): Fault {
+  cannotResume(why = this.refusal?.message ?? "etcd does not answer"): Fault {
     return { code: "STORE_UNAVAILABLE", message: `Cannot resume the session: ${why}` };
   }
 
@@ -305,8 +314,7 @@ export class EtcdSessions {
         return this.#renewed(session.lease, aliveMs);
       } catch (error) {
         if (!(error instanceof EtcdFault)) throw error;
-        const isLogged = this.#trying || error.reason === "denied";
-        if (!error.ambiguous && !isLogged) log.error("etcd.refuses", { error: error.message });
+        if (!error.isTransient && !this.#trying) log.error("etcd.refuses", { error: error.message });
         if (!error.ambiguous && this.#trying?.stage !== "opening") this.#trying = session;
         this.#noteFault(error);
         await this.#work.rest(attempt);
@@ -332,7 +340,7 @@ export class EtcdSessions {
     const late = this.#work.pause(ANSWER_MS).then((): Fault => {
       const why = this.noSpace
         ? "etcd's database is full; it ends when there is room, unless it is resumed first"
-        : this.denied?.message ?? "etcd does not answer; its locks are free once it does";
+        : this.refusal?.message ?? "etcd does not answer; its locks are free once it does";
       return { code: "STORE_UNAVAILABLE", message: `Cannot end the session yet: ${why}` };
     });
     return await Promise.race([this.#work.run(ending), late]);
@@ -497,6 +505,7 @@ export class EtcdSessions {
     try {
       const outcome = await this.#options.calls.transact(transaction);
       if (!this.denied) this.answeredMs = this.#options.clock.now();
+      this.#overload = undefined;
       if (hasChanged(outcome)) this.writtenRevision = Math.max(this.writtenRevision, outcome.revision);
       // A full database refuses every transaction that has a put, even if that would not be done.
       if (transaction.then.some((operation) => operation.do === "put")) this.noSpace = undefined;
@@ -508,13 +517,13 @@ export class EtcdSessions {
   }
 
   #noteFault(fault: EtcdFault): void {
+    const { denied, refusal } = this;
     if (fault.reason === "no-space") this.noSpace = fault;
-    if (fault.reason !== "denied") return;
-    const isFirst = !this.denied;
-    this.denied = fault;
-    if (!isFirst) return;
-    this.#options.log.error("etcd.refuses", { error: fault.message });
-    void this.#work.run(this.#awaitRights());
+    if (fault.reason === "denied") this.denied = fault;
+    this.#overload = fault.reason === "failed" && !fault.ambiguous ? fault : undefined;
+    const isNew = this.refusal === fault && fault.reason !== refusal?.reason;
+    if (isNew) this.#options.log.error("etcd.refuses", { error: fault.message });
+    if (this.denied && !denied) void this.#work.run(this.#awaitRights());
   }
 
   /**

@@ -109,9 +109,13 @@ async function enableUsers(cluster: EtcdCluster): Promise<void> {
 
 /** Starts a daemon as one of those users; its password is in a file of `directory`. */
 function startAs({ urls }: EtcdCluster, directory: string, user: string) {
+  return startDaemonProcess(directory, ["--etcd", urls, ...userFlags(directory, user)]);
+}
+
+function userFlags(directory: string, user: string): string[] {
   const file = Deno.makeTempFileSync({ dir: directory });
   Deno.writeTextFileSync(file, `${user}-secret\n`);
-  return startDaemonProcess(directory, ["--etcd", urls, "--etcd-user", user, "--etcd-password-file", file]);
+  return ["--etcd-user", user, "--etcd-password-file", file];
 }
 
 function login({ urls }: EtcdCluster, name: string): GrpcCalls {
@@ -468,6 +472,24 @@ Deno.test({
     await cluster.members[1]!.kill();
     const minority = await examine();
     deepEqual([minority.of("trial"), minority.exitCode], [["fail"], 1]);
+  },
+});
+
+Deno.test({
+  name: "doctor warns when a user is given, and etcd asks for none",
+  ignore: NO_ETCD !== undefined,
+  async fn() {
+    using directory = temporaryDirectory();
+    await using cluster = await EtcdCluster.start({ members: 1, flags: ["--bcrypt-cost", "4"] });
+    const user = userFlags(directory.path, "distrilock");
+    const warns = async (...flags: string[]) => {
+      const { text, exitCode } = await runDoctor(["--etcd", cluster.urls, ...flags], () => undefined);
+      equal(exitCode, 0, text);
+      return /warn\s+user\s+etcd asks for no password/.test(text);
+    };
+    deepEqual([await warns(), await warns(...user)], [false, true]);
+    await enableUsers(cluster);
+    equal(await warns(...user), false);
   },
 });
 

@@ -5,6 +5,7 @@
  * @module
  */
 import { deepEqual, ok } from "node:assert/strict";
+import { SILENT_LOG } from "../../../../../server/base/log.ts";
 import type { SessionId } from "../../../../../server/store/store.ts";
 import { STORE_SCENARIOS } from "../../../../conformance/store_suite.ts";
 import { eventually } from "../../../../support/eventually.ts";
@@ -389,6 +390,38 @@ for (const refusal of ["busy", "denied"] as const) {
     deepEqual(values, [{ text: "v", valid: true }]);
   });
 }
+
+Deno.test("EtcdStore tells clients and the log that etcd is overloaded, as long as it says so", async () => {
+  const logged: unknown[] = [];
+  await using stage = new FakeEtcdStage({
+    log: { ...SILENT_LOG, error: (...line) => void logged.push(line) },
+  });
+  await playOnStores(stage, "a 1 EX -> +a1");
+  const [a, session] = [stage.home("a"), "a" as SessionId];
+  const cases = [[2, "busy", "too many requests"], [3, "request-lost", "etcd does not answer"]] as const;
+  for (const [request, fate, why] of cases) {
+    stage.etcd.fate = () => fate;
+    a.acquire({ session, request, names: [`n${request}`], mode: "EX", waitMs: 0 }, stage.nowMs);
+    await pass(stage, 2_000);
+    const messages = stage.effects.splice(0).map((effect) => effect.type === "refused" && effect.message);
+    deepEqual(messages, [`Cannot lock n${request} in EX: ${why}`]);
+  }
+  deepEqual(logged, [["etcd.refuses", { error: "too many requests" }]]);
+});
+
+Deno.test("EtcdStore counts no request that it has refused while etcd is silent", async () => {
+  await using stage = new FakeEtcdStage();
+  await playOnStores(stage, "a 1 PR -> +a1\nb 1 PR -> +b1\nb 2 EX y -> +b2");
+  await playOnStores(stage, "a conv 1 EX as 2 wait 100 ->\na 3 EX y wait 100 ->");
+  const [a, session] = [stage.home("a"), "a" as SessionId];
+  const counts = () => [a.countsOf(session), a.locksOf(session), a.waiterCount];
+  stage.etcd.fate = () => "request-lost";
+  a.acquire({ session, request: 4, names: ["z"], mode: "EX", waitMs: 0 }, stage.nowMs);
+  deepEqual(counts(), [{ locks: 1, waits: 3 }, 3, 3]);
+  await pass(stage, 2_000);
+  deepEqual(said(stage), ["refused a2 TIMEOUT", "refused a3 TIMEOUT", "refused a4 STORE_UNAVAILABLE"]);
+  deepEqual(counts(), [{ locks: 1, waits: 0 }, 1, 0]);
+});
 
 Deno.test("[P-38] [I-17] EtcdStore: a conversion that waits is over in time while etcd is silent, also when it was done in the last moment", async () => {
   for (const renews of [false, true]) {
