@@ -51,6 +51,7 @@ const FIELDS = {
   // For what knows no `exports`: TypeScript with `moduleResolution` node10, bundlers of old.
   main: "./commonjs/mod.js",
   types: "./commonjs/mod.d.ts",
+  typesVersions: { "*": { worker: ["./worker/distrilock_worker.d.ts"] } },
   module: "./mod.js",
   bin: { distrilock: "cli/distrilock.js" },
   // What needs Node is not for browsers, which their bundlers learn here.

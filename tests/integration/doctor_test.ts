@@ -5,7 +5,9 @@ import { fileURLToPath } from "node:url";
 import { Libc } from "../../ffi/libc.ts";
 import type { Finding } from "../../server/doctor/finding.ts";
 import { connect } from "../../client/mod.ts";
+import { lockFileName } from "../../server/store/directory/lock_files.ts";
 import { daemonPermissions, startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
+import { eventually } from "../support/eventually.ts";
 
 const MAIN = fileURLToPath(new URL("../../server/main.ts", import.meta.url));
 const SHARED_MEMORY = "/dev/shm";
@@ -153,17 +155,25 @@ Deno.test("a user whom files are closed to is told what mends it: the group, or 
 Deno.test("a daemon that cannot open a lock file says chown at its start and in /readyz, and serves other names", async () => {
   if (Deno.uid() !== 0) return console.log("not tried: only root can give files to another user");
   using directory = temporaryDirectory();
-  Deno.writeTextFileSync(`${directory.path}/job.lck`, "", { mode: 0o600 });
-  Deno.chownSync(`${directory.path}/job.lck`, NOBODY, NOBODY);
+  for (const name of ["job", `${"a/".repeat(99)}a`]) {
+    const path = `${directory.path}/${lockFileName(name)}`;
+    Deno.writeTextFileSync(path, "", { mode: 0o600 });
+    Deno.chownSync(path, NOBODY, NOBODY);
+  }
   await using daemon = await startDaemonProcess(directory.path, [], {}, [], [
     "setpriv",
     "--bounding-set=-all",
   ]);
   match(String(daemon.log.find(({ event }) => event === "directory.forbidden")?.advice), /^chown -R 0:0 /);
+  const ready = () => fetch(`http://127.0.0.1:${daemon.httpPort}/readyz?verbose`);
+  await eventually(
+    "both are found unasked",
+    async () => /lock files \(2\)/.test(await (await ready()).text()),
+  );
   await using client = await connect(daemon.url);
   await rejects(client.acquire("job"), { code: "STORE_UNAVAILABLE" });
   await client.acquire("other");
-  const answer = await fetch(`http://127.0.0.1:${daemon.httpPort}/readyz?verbose`);
+  const answer = await ready();
   match(await answer.text(), /store ok, but .*chown/);
   equal(answer.status, 200);
 });

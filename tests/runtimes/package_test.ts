@@ -325,9 +325,10 @@ const { messages } = await publint({ pkgDir: "node_modules/@distrilock/client", 
 // It would have the condition "browser" in a field "imports", whose names Deno cannot resolve in the sources.
 const found = messages.filter(({ code }) => code !== "USE_EXPORTS_OR_IMPORTS_BROWSER");
 const tarball = createPackageFromTarballData(new Uint8Array(readFileSync(process.argv[2])));
-// A program for a thread, which nobody imports.
-const { problems } = await checkPackage(tarball, { excludeEntrypoints: ["./worker"] });
-console.log(JSON.stringify([...found, ...problems]));
+const { problems } = await checkPackage(tarball);
+// The program of a thread is an ES module only: nobody requires it.
+const isMeant = ({ entrypoint, kind }) => entrypoint === "./worker" && kind === "CJSResolvesToESM";
+console.log(JSON.stringify([...found, ...problems.filter((problem) => !isMeant(problem))]));
 `;
 
 /** Takes a lock, is refused another one, and meets the errors of the other copy. */

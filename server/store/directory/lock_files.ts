@@ -126,6 +126,7 @@ export class LockFiles {
     if (this.#files.values().some((file) => file.path === path)) return;
     const fd = calls.open(path, "existing");
     const file = new LockFile(calls, fileName, path, fd, false, 0);
+    if (fd < 0) this.#note(path, -fd);
     if (fd < 0 || this.#adopt(file, fd)) return;
     this.#remove(file, isMarked);
     calls.close(fd);
