@@ -206,7 +206,19 @@ export interface HttpClient {
 
 /** Authenticates a request by its access key, once. */
 export function accessFor(request: HttpRequest, gate: Gate): Access | Unauthenticated {
-  return request.access ??= accessOf(request, gate, request.peer);
+  if (request.access) return request.access;
+  const password = basicPassword(request);
+  const { peer } = request;
+  return request.access = password === undefined
+    ? accessOf(request, gate, peer)
+    : gate.identify(password, peer);
+}
+
+/** Returns the password of Basic authentication (RFC 7617), which only Terraform may use: it has no other. */
+function basicPassword({ path, headers }: HttpRequest): string | undefined {
+  if (!path.startsWith("/terraform/")) return undefined;
+  const [, credentials] = /^basic +(\S+) *$/i.exec(headers.get("authorization") ?? "") ?? [];
+  return credentials && Buffer.from(credentials, "base64").toString().replace(/^[^:]*:?/, "");
 }
 
 /** Does the same, and throws a {@link Refusal} when that fails. */

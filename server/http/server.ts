@@ -267,7 +267,8 @@ export class HttpServer {
   async #respond(request: HttpRequest, connection: Connection): Promise<Answer> {
     const { peer } = connection;
     // Who sends no access key may still ask whether the daemon is well.
-    const access = request.headers.has("authorization") ? accessFor(request, this.#options.gate) : undefined;
+    const hasKey = request.headers.has("authorization") || request.headers.has("sec-websocket-protocol");
+    const access = hasKey ? accessFor(request, this.#options.gate) : undefined;
     const account = access && isAccess(access) ? access.account : peer;
     request.inShare = (work) =>
       this.#workFor(request, account, () => {

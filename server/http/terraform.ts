@@ -8,9 +8,8 @@
  *
  * @module
  */
-import { Buffer } from "node:buffer";
 import type { Party } from "../../client/protocol/messages.ts";
-import { type Access, type Gate, isAccess } from "../session/access.ts";
+import type { Access } from "../session/access.ts";
 import { askOnce, type HttpLocks } from "./locks.ts";
 import { badRequest, Refusal } from "./problem.ts";
 import { callerOf, type HttpRequest, json, readRestAcquire } from "./request.ts";
@@ -24,7 +23,7 @@ export function terraformRoutes(parts: HttpParts, locks: HttpLocks): Routes {
   const { limits, sessions: { gate, clock } } = parts;
   return {
     "LOCK /terraform/*": async (request) => {
-      const caller = basicCallerOf(request, gate);
+      const caller = callerOf(request, gate);
       const { ID, Operation: reason, Who, Version = "" } = await request.bodyFields(limits);
       if (typeof ID !== "string" || !/^[!-~]{1,64}$/.test(ID)) {
         throw badRequest("Cannot read field ID: want 1 to 64 printable ASCII characters");
@@ -58,7 +57,7 @@ export function terraformRoutes(parts: HttpParts, locks: HttpLocks): Routes {
       }
     },
     "UNLOCK /terraform/*": async (request) => {
-      const caller = basicCallerOf(request, gate);
+      const caller = callerOf(request, gate);
       const { ID } = await request.bodyFields(limits);
       if (ID !== undefined && typeof ID !== "string") throw badRequest("Cannot read field ID: want a text");
       const name = nameOf(request);
@@ -125,19 +124,4 @@ function nameOf({ params }: HttpRequest): string {
 /** Makes the idempotency key of a LOCK: an ID is valid for one name. */
 function replayKeyOf(name: string, id: string): string {
   return `${name} ${id}`;
-}
-
-/**
- * Authenticates a request whose access key may be the password of Basic authentication, the only one that the
- * backend has. Throws a {@link Refusal} when that fails.
- *
- * Source: RFC 7617.
- */
-function basicCallerOf(request: HttpRequest, gate: Gate): Access {
-  const [, credentials] = /^basic +(\S+) *$/i.exec(request.headers.get("authorization") ?? "") ?? [];
-  if (credentials === undefined) return callerOf(request, gate);
-  const accessKey = Buffer.from(credentials, "base64").toString().replace(/^[^:]*:?/, "");
-  const access = gate.identify(accessKey, request.peer);
-  if (!isAccess(access)) throw new Refusal(access);
-  return request.caller = access;
 }

@@ -1,10 +1,11 @@
 // Clients that pipeline as hard as they can cost others some milliseconds, and nobody a lock.
-import { equal, match, ok } from "node:assert/strict";
+import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { Buffer } from "node:buffer";
 import { once } from "node:events";
 import { connect as connectTcp } from "node:net";
 import { connect as connectTls } from "node:tls";
 import { connect } from "../../client/mod.ts";
+import { Scheduler } from "../../server/transport/connections.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
 import { hasOpenssl, startTlsDaemon } from "../support/certificates.ts";
 import {
@@ -22,6 +23,7 @@ import { readToEnd } from "../support/hostile_input.ts";
 import { rawHttp, UPGRADE } from "../support/raw_http.ts";
 import { connectRaw, type RawPeer, type Transport, TRANSPORTS } from "../support/raw_peer.ts";
 import { OPCODE, RawWebSocket, webSocketBytes } from "../support/raw_web_socket.ts";
+import { RestPeer } from "../support/rest_peer.ts";
 
 const RENEWALS = 9;
 
@@ -165,6 +167,30 @@ Deno.test("[P-86] an access key has one share of the time, however its header is
   await ask("/v1/explain/b", "polite", 1);
   ok(answers - before < 20, `${answers - before} answers of the greedy ones before that of the polite one`);
   await Promise.all(greedy);
+});
+
+Deno.test("[P-86] [H-54] an access key has the same share of the time in whichever header it comes", async () => {
+  using directory = temporaryDirectory();
+  const keys = `${directory.path}/keys`;
+  writeAccessKeys(keys, { ana: "acquire:*" });
+  await using daemon = await startDaemon(`${directory.path}/locks`, ["--access-keys", keys]);
+  const { run } = Scheduler.prototype;
+  using stack = new DisposableStack();
+  stack.defer(() => Scheduler.prototype.run = run);
+  const chargedFor = async (headers: Record<string, string>) => {
+    const accounts = new Set<unknown>();
+    Scheduler.prototype.run = function (client, ...rest) {
+      accounts.add(client.conversation?.account);
+      return run.call(this, client, ...rest);
+    };
+    equal((await new RestPeer(daemon).ask("LOCK /terraform/a", { headers, body: {} })).status, 400);
+    return [...accounts].filter((account) => /ana/.test(String(account)));
+  };
+  const key = testAccessKey("ana");
+  const own = await chargedFor({ authorization: `Bearer ${key}` });
+  equal(own.length, 1);
+  deepEqual(await chargedFor({ authorization: `Basic ${btoa(`any:${key}`)}` }), own);
+  deepEqual(await chargedFor({ "sec-websocket-protocol": `bearer.${key}` }), own);
 });
 
 Deno.test("[P-86] requests over HTTP whose bodies end at once have one share of the time", async () => {
