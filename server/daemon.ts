@@ -27,7 +27,14 @@ import { Libc, raiseDescriptorLimit, readKernelText } from "../ffi/libc.ts";
 import { assert } from "./base/assert.ts";
 import { type Clock, epochMsOf, SYSTEM_CLOCK, TurnClock } from "./base/clock.ts";
 import { Timers } from "./base/deadlines.ts";
-import { type DescriptorPlan, type Limits, planAddress, planDescriptors, planLocks } from "./base/limits.ts";
+import {
+  type DescriptorPlan,
+  type Limits,
+  memoryLimit,
+  planAddress,
+  planDescriptors,
+  planLocks,
+} from "./base/limits.ts";
 import { type Log, type LogFields, Throttle, throttledLog } from "./base/log.ts";
 import { randomText } from "./base/random_text.ts";
 import { orSay, TlsFilesError } from "./base/system_error.ts";
@@ -463,7 +470,9 @@ function openStoreFor(
   const timers = new Timers(() => clock.running.now());
   const plan = planDescriptors(raiseDescriptorLimit(libc), config.limits);
   const facts = etcd ? undefined : lookAtNfs(libc, directory);
-  const locksMax = planLocks(getHeapStatistics().heap_size_limit, etcd ? "etcd" : "directory");
+  const heapBytes = getHeapStatistics().heap_size_limit;
+  const memoryBytes = memoryLimit((path) => readKernelText(libc, path));
+  const locksMax = planLocks({ heapBytes, memoryBytes }, etcd ? "etcd" : "directory");
   const connectionsPerAddressMax = planAddress(plan, config.limits);
   const lowered = { ...plan, connectionsPerAddressMax, ...clientLimits(config.limits, facts?.leaseMs, log) };
   const limits = { ...config.limits, ...lowered, locksMax };

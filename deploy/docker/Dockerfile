@@ -6,6 +6,8 @@ FROM denoland/deno:debian-2.9.6
 
 WORKDIR /app
 ENV DENO_DIR=/app/.deno DENO_NO_UPDATE_CHECK=1 NO_COLOR=1
+# Fits the heap to the memory limit of the container.
+ENV DENO_USE_CGROUPS=1
 # For --etcd-managed: the daemon runs a member of an etcd cluster.
 COPY --from=quay.io/coreos/etcd:v3.5.23 /usr/local/bin/etcd /usr/local/bin/
 COPY deno.json deno.lock mod.ts ./

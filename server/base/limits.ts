@@ -182,18 +182,57 @@ export function spareConnections(limit: number): number {
 const LOCK_BYTES = { directory: 8_192, etcd: 16_384 };
 /** The part of V8's limit that only young objects can have, in bytes. */
 const YOUNG_BYTES = 96 * 2 ** 20;
+/**
+ * The part of the memory that locks may have if the heap can outgrow it. V8 then lets the heap grow to four
+ * times its live objects, and buffers and code need room, too.
+ */
+const LIVE_PART = 1 / 8;
 
 /**
- * Returns for how many names of locks and waits there is memory, with that limit of the heap in bytes.
+ * Returns for how many names of locks and waits there is memory, with these limits of the heap and of the
+ * process. Deno fits the first to the second only with `DENO_USE_CGROUPS=1`.
  *
  * ```ts
  * import { equal } from "node:assert/strict";
  *
- * equal(planLocks(4_192 * 2 ** 20, "directory"), 524_288);
+ * const MB = 2 ** 20;
+ * equal(planLocks({ heapBytes: 4_192 * MB, memoryBytes: Infinity }, "directory"), 524_288);
+ * equal(planLocks({ heapBytes: 4_192 * MB, memoryBytes: 1_024 * MB }, "directory"), 16_384);
+ * equal(planLocks({ heapBytes: 536 * MB, memoryBytes: 1_024 * MB }, "directory"), 56_320);
  * ```
  */
-export function planLocks(heapBytes: number, store: keyof typeof LOCK_BYTES): number {
-  return Math.max(1, Math.floor((heapBytes - YOUNG_BYTES) / LOCK_BYTES[store]));
+export function planLocks(
+  { heapBytes, memoryBytes }: { readonly heapBytes: number; readonly memoryBytes: number },
+  store: keyof typeof LOCK_BYTES,
+): number {
+  const bytes = heapBytes > memoryBytes ? memoryBytes * LIVE_PART : heapBytes - YOUNG_BYTES;
+  return Math.max(1, Math.floor(bytes / LOCK_BYTES[store]));
+}
+
+/**
+ * Returns the lowest memory limit of this process's control group and those above it, in bytes, or Infinity.
+ * `read` returns the text of a file. `process.constrainedMemory` would take one more permission.
+ *
+ * Source: cgroups(7).
+ *
+ * ```ts
+ * import { equal } from "node:assert/strict";
+ *
+ * const files: Record<string, string> = {
+ *   "/proc/self/cgroup": "0::/a.slice/b.service\n",
+ *   "/sys/fs/cgroup/a.slice/memory.max": "1073741824\n",
+ *   "/sys/fs/cgroup/a.slice/b.service/memory.max": "max\n",
+ * };
+ * equal(memoryLimit((path) => files[path]), 2 ** 30);
+ * ```
+ */
+export function memoryLimit(read: (path: string) => string | undefined): number {
+  const groups = read("/proc/self/cgroup") ?? "";
+  const inVersion1 = /^\d+:memory:(.*)/m.exec(groups);
+  const [top, file] = inVersion1 ? ["cgroup/memory", "memory.limit_in_bytes"] : ["cgroup", "memory.max"];
+  const parts = (inVersion1 ?? /^0::(.*)/m.exec(groups))?.[1]?.split("/") ?? [];
+  const paths = parts.map((_, depth) => `/sys/fs/${top}${parts.slice(0, depth + 1).join("/")}/${file}`);
+  return Math.min(...paths.map((path) => Number(read(path)) || Infinity));
 }
 
 /** Fewest connections and fewest lock files with which a daemon is useful. */

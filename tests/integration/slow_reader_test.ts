@@ -1,5 +1,5 @@
 // Peers that do not read: they cost a bounded amount of memory, and nobody else notices.
-import { deepEqual, equal, match, ok } from "node:assert/strict";
+import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { type Client, connect } from "../../client/mod.ts";
 import { EtcdStore } from "../../server/store/etcd/etcd_store.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
@@ -15,6 +15,7 @@ import { FakeEtcd } from "../support/fake_etcd.ts";
 import { connectRaw, TRANSPORTS } from "../support/raw_peer.ts";
 import { OPCODE, RawWebSocket, webSocketBytes } from "../support/raw_web_socket.ts";
 import { RestPeer } from "../support/rest_peer.ts";
+import { runTool } from "../support/tools.ts";
 
 const ENCODER = new TextEncoder();
 const HELLO = '{"id":1,"op":"hello","version":1}';
@@ -96,6 +97,23 @@ Deno.test("[P-60] thousands of tiny frames that wait for their turn do not fill 
   // 18 MB were sent; an object for each frame would be 1 GB.
   const grownBy = memoryOf(daemon.pid) - before;
   ok(grownBy < 300_000_000, `${grownBy} bytes`);
+});
+
+Deno.test("[P-92] a daemon in a container takes no more locks than the container has memory for", async () => {
+  const script = `mount -t tmpfs none /sys/fs/cgroup && mkdir /sys/fs/cgroup/memory &&
+    echo ${
+    64 * 2 ** 20
+  } | tee /sys/fs/cgroup/memory.max >/sys/fs/cgroup/memory/memory.limit_in_bytes && exec "$@"`;
+  const contained = ["-rm", "sh", "-c", script, "sh"];
+  const tried = await runTool("unshare", [...contained, "true"]);
+  if (tried?.code !== 0) return console.log("not tried: mount namespaces cannot be made here");
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path, [], {}, [], ["unshare", ...contained]);
+  await using client = await connect(daemon.url);
+  const hoard = async () => {
+    for (let count = 0; count < 1_024; count++) await client.acquire("a", { mode: "NL" });
+  };
+  await rejects(hoard, { code: "LIMIT", message: /of 1024, which is its share of locksMax/ });
 });
 
 /** A daemon that ends when its objects take more than 100 MB. */
