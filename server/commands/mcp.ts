@@ -17,7 +17,7 @@ import { z } from "zod";
 import type { Client } from "../../client/client.ts";
 import { UsageError, type Words } from "../../client/cli/command.ts";
 import { age } from "../../client/cli/output.ts";
-import { LockError, LockLostError } from "../../client/errors.ts";
+import { LockError } from "../../client/errors.ts";
 import type { Lock } from "../../client/lock.ts";
 import { BLOCKED_BY_MAX, NAMES_PER_REQUEST_MAX, TEXT_BYTES_MAX } from "../../client/protocol/limits.ts";
 import type { NameState, Party } from "../../client/protocol/messages.ts";
@@ -274,13 +274,13 @@ class Claims {
       (id === undefined || held === id) && (!isListed || listed.includes(lock))
     );
     if (chosen.length === 0) {
-      const which = id === undefined ? isListed ? "claim of these paths or names" : "claims" : `claim ${id}`;
-      return `You have no ${which}`;
+      const which = id === undefined ? isListed ? "claim" : "claims" : `claim ${id}`;
+      return `You have no ${which}${isListed ? " of these paths or names" : ""}`;
     }
-    const faults = await Promise.all(chosen.map(([held, lock]) => this.#release(held, lock)));
-    const released = chosen.filter((_, index) => !faults[index]).flatMap(([, lock]) => lock.names);
-    const done = released.length > 0 ? `Released ${this.#describe(released)}` : undefined;
-    return [done, ...faults].filter((line) => line !== undefined).join("\n");
+    const released = (await Promise.all(chosen.map(([held, lock]) => this.#release(held, lock)))).flat();
+    return released.length > 0
+      ? `Released ${this.#describe([...new Set(released)])}`
+      : "Nothing was released";
   }
 
   #claimsOf({ paths, names }: Pick<Wish, "paths" | "names">): Lock[] {
@@ -294,20 +294,21 @@ class Claims {
     ];
   }
 
-  /** Resolves to what went wrong, if anything did. */
-  async #release(id: number, lock: Lock): Promise<string | undefined> {
-    const claim = `Claim ${id}, ${this.#describe(lock.names)},`;
-    this.#held.delete(id);
+  /** Resolves to the names that were released. A failure is news, which outlasts a cancelled call. */
+  async #release(id: number, lock: Lock): Promise<readonly string[]> {
     try {
-      return void await lock.release();
+      await lock.release();
     } catch (error) {
       if (!(error instanceof LockError)) throw error;
-      if (error instanceof LockLostError) return `${claim} was lost before: others may have written there`;
-      this.#held.set(id, lock);
-      return `${claim} may still keep others out: do not write there, and release it again. ${error.message}`;
-    } finally {
-      this.#news.delete(id);
+      const news = `Claim ${id}, ${this.#describe(lock.names)}, may still keep others out: ` +
+        `do not write there, and release it again. ${error.message}`;
+      // A loss is news already.
+      if (this.#held.has(id)) this.#news.set(id, news);
+      return [];
     }
+    this.#held.delete(id);
+    this.#news.delete(id);
+    return lock.names;
   }
 
   async list(): Promise<string> {

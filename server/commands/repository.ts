@@ -132,7 +132,7 @@ function isMissing(error: unknown): boolean {
 export function lockOfPath(repository: Repository, path: string, from: string = Deno.cwd()): string {
   const { root, name } = repository;
   const target = targetIn(repository, resolve(from, path));
-  if (target === undefined) throw new UsageError(`Cannot claim ${path}: it is outside of ${root}`);
+  if (target === undefined) throw new UsageError(`Cannot use ${path}: it is outside of ${root}`);
   const inside = relative(root, target);
   const lock = lockNameOf(inside === "" ? name : `${name}/${inside}`);
   return lock.length > LOCK_NAME_BYTES_MAX ? lockOfPath(repository, dirname(target)) : lock;

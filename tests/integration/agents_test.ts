@@ -59,8 +59,12 @@ class Agent implements AsyncDisposable {
     return JSON.parse(line);
   }
 
-  async ask(what: string, argument: unknown = {}): Promise<string> {
+  async send(what: string, argument: unknown = {}): Promise<void> {
     await this.#writer.write(new TextEncoder().encode(`${JSON.stringify([what, argument])}\n`));
+  }
+
+  async ask(what: string, argument?: unknown): Promise<string> {
+    await this.send(what, argument);
     return await this.read() as string;
   }
 
@@ -364,6 +368,10 @@ Deno.test("a claim is released by its path, whatever has become of that", async 
   for (const path of ["current", "src"]) {
     match(await agent.ask("claim", { paths: [path], reason: "work" }), /is yours/);
   }
+  equal(
+    await agent.ask("release", { claim: 1, paths: ["src"] }),
+    "You have no claim 1 of these paths or names",
+  );
   Deno.symlinkSync("src", `${repository.path}/current`);
   equal(await agent.ask("release", { paths: ["./current"] }), "Released current");
   equal(await agent.ask("release", { paths: ["src"] }), "Released src");
@@ -421,7 +429,12 @@ Deno.test({
     match(await agent.ask("claim", wish), /is yours/);
     const member = await cluster.leader();
     member.signal("SIGSTOP");
-    match(await agent.ask("release"), /^Claim 1, a, may still keep others out.* etcd does not answer$/);
+    // The second call comes while the first one waits.
+    const first = agent.ask("release");
+    await agent.send("release");
+    const answers = [await first, await agent.read() as string];
+    match(answers.join("\n"), /^Claim 1, a, may still keep others out.* etcd does not answer$/m);
+    for (const answer of answers) match(answer, /Nothing was released$/);
     match(await agent.ask("claim", wish), /^Nothing was claimed/);
     member.signal("SIGCONT");
     await eventually("it is released", async () => await agent.ask("release") === "Released a");
