@@ -391,7 +391,7 @@ export class Libc implements FileCalls, PollCalls, Disposable {
    * Makes the kernel send small writes at once, and detect within a minute that the host of a peer is gone;
    * at a listener, for all future connections. A peer that reads nothing is given up after `deafMs`; 0: after
    * the kernel's default. The runtime does not return descriptors: the socket is the first with this local
-   * port. Returns whether that succeeded.
+   * port. It takes only {@link NOT_SENT_BYTES} more than it can send. Returns whether that succeeded.
    */
   tuneSocket(port: number, deafMs: number): boolean {
     const address = new Uint8Array(ADDRESS_BYTES);
@@ -400,7 +400,11 @@ export class Libc implements FileCalls, PollCalls, Disposable {
       const found = this.#call.getsockname(fd, address, Uint32Array.of(ADDRESS_BYTES));
       if (found === -1 || view.getUint16(2) !== port) continue;
       if (![AF_INET, AF_INET6].includes(view.getUint16(0, true))) continue;
-      const more = [[IPPROTO_TCP, TCP_NODELAY, 1], [IPPROTO_TCP, TCP_USER_TIMEOUT, deafMs]] as const;
+      const more = [[IPPROTO_TCP, TCP_NODELAY, 1], [IPPROTO_TCP, TCP_USER_TIMEOUT, deafMs], [
+        IPPROTO_TCP,
+        TCP_NOTSENT_LOWAT,
+        NOT_SENT_BYTES,
+      ]] as const;
       return [...KEEP_ALIVE, ...more].every(([level, option, value]) =>
         this.#call.setsockopt(fd, level, option, Int32Array.of(value), 4) === 0
       );
@@ -753,6 +757,9 @@ const KEEP_ALIVE = [
 const TCP_NODELAY = 1;
 /** How long data may stay unacknowledged, in milliseconds: there are no probes meanwhile. */
 const TCP_USER_TIMEOUT = 18;
+const TCP_NOTSENT_LOWAT = 25;
+/** What the kernel keeps for a peer that does not read. Its default, 4 MB, would escape `unsentBytesMax`. */
+const NOT_SENT_BYTES = 131_072;
 const AF_INET = 2;
 const AF_INET6 = 10;
 /** Length of a `sockaddr_in6`. */

@@ -28,6 +28,7 @@ import { assert } from "./base/assert.ts";
 import { type Clock, epochMsOf, SYSTEM_CLOCK, TurnClock } from "./base/clock.ts";
 import { Timers } from "./base/deadlines.ts";
 import {
+  CONNECTION_BYTES,
   type DescriptorPlan,
   type Limits,
   memoryLimit,
@@ -468,10 +469,12 @@ function openStoreFor(
   const libc = resources.use(Libc.open(config.libc ?? undefined));
   if (!etcd) prepareDirectory(config, libc, log, clock);
   const timers = new Timers(() => clock.running.now());
-  const plan = planDescriptors(raiseDescriptorLimit(libc), config.limits);
+  const memoryBytes = memoryLimit((path) => readKernelText(libc, path));
+  const fitting = config.isConnectionsMaxGiven ? Infinity : Math.ceil(memoryBytes / CONNECTION_BYTES);
+  const connectionsMax = Math.min(config.limits.connectionsMax, fitting);
+  const plan = planDescriptors(raiseDescriptorLimit(libc), { connectionsMax });
   const facts = etcd ? undefined : lookAtNfs(libc, directory);
   const heapBytes = getHeapStatistics().heap_size_limit;
-  const memoryBytes = memoryLimit((path) => readKernelText(libc, path));
   const locksMax = planLocks({ heapBytes, memoryBytes }, etcd ? "etcd" : "directory");
   const connectionsPerAddressMax = planAddress(plan, config.limits);
   const lowered = { ...plan, connectionsPerAddressMax, ...clientLimits(config.limits, facts?.leaseMs, log) };

@@ -1,7 +1,7 @@
 # One daemon for the programs of a cluster, with its lock files on a volume. Three, of which one may die: three.yaml.
 # It needs the Secret "distrilock" with access keys and a certificate: docs/setups.md#kubernetes has the commands.
 # Change "image" to the name under which your registry has what deploy/docker/Dockerfile builds.
-# Change the memory for more than some 10,000 connections. The volume may stay small: a lock file has 4 KB.
+# For more than 2,048 connections see docs/operations.md#memory. The volume may stay small: a lock file has 4 KB.
 # Leave "replicas" at 1, and keep the StatefulSet: a Deployment may start the next pod before the last one has ended.
 apiVersion: v1
 kind: Service

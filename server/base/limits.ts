@@ -19,7 +19,7 @@ const HEARTBEAT_MS_MAX = 3_600_000;
 /** The rule for each limit; {@link checkLimits} adds the relations between them. */
 export const LIMIT_RULES = {
   /** Open connections of all kinds; a further one is answered by `LIMIT` [P-61]. */
-  connectionsMax: [10_000, 1, COUNT_MAX, "open connections"],
+  connectionsMax: [10_000, 1, COUNT_MAX, "open connections; by default at most one for each MB of memory"],
   /** Open connections from one address; a further one is answered by `LIMIT` [P-61]. */
   connectionsPerAddressMax: [5_000, 1, COUNT_MAX, "open connections from one address"],
   /** Locks that one session holds at a time; a further acquire is answered by `LIMIT` [P-29]. */
@@ -210,8 +210,9 @@ export function planLocks(
 }
 
 /**
- * Returns the lowest memory limit of this process's control group and those above it, in bytes, or Infinity.
- * `read` returns the text of a file. `process.constrainedMemory` would take one more permission.
+ * Returns how many bytes of memory this process may have: those of the host, or the lowest limit of its
+ * control group and those above it; Infinity: unknown. `read` returns the text of a file. Asking the runtime
+ * would take one more permission.
  *
  * Source: cgroups(7).
  *
@@ -219,11 +220,14 @@ export function planLocks(
  * import { equal } from "node:assert/strict";
  *
  * const files: Record<string, string> = {
+ *   "/proc/meminfo": "MemTotal:  4194304 kB\n",
  *   "/proc/self/cgroup": "0::/a.slice/b.service\n",
  *   "/sys/fs/cgroup/a.slice/memory.max": "1073741824\n",
  *   "/sys/fs/cgroup/a.slice/b.service/memory.max": "max\n",
  * };
  * equal(memoryLimit((path) => files[path]), 2 ** 30);
+ * delete files["/proc/self/cgroup"];
+ * equal(memoryLimit((path) => files[path]), 2 ** 32);
  * ```
  */
 export function memoryLimit(read: (path: string) => string | undefined): number {
@@ -232,8 +236,15 @@ export function memoryLimit(read: (path: string) => string | undefined): number 
   const [top, file] = inVersion1 ? ["cgroup/memory", "memory.limit_in_bytes"] : ["cgroup", "memory.max"];
   const parts = (inVersion1 ?? /^0::(.*)/m.exec(groups))?.[1]?.split("/") ?? [];
   const paths = parts.map((_, depth) => `/sys/fs/${top}${parts.slice(0, depth + 1).join("/")}/${file}`);
-  return Math.min(...paths.map((path) => Number(read(path)) || Infinity));
+  const hostBytes = Number(/^MemTotal: *(\d+)/m.exec(read("/proc/meminfo") ?? "")?.[1]) * 1_024;
+  return Math.min(...[hostBytes, ...paths.map((path) => Number(read(path)))].filter((bytes) => bytes > 0));
 }
+
+/**
+ * Memory for each connection, in bytes, unless their number is configured. A hostile one takes a third of it
+ * with messages that it does not finish, and half is for locks.
+ */
+export const CONNECTION_BYTES = 2 ** 20;
 
 /** Fewest connections and fewest lock files with which a daemon is useful. */
 export const DESCRIPTORS_LEAST = 16;
@@ -277,7 +288,7 @@ export function addressShare(connectionsMax: number, most = DEFAULT_LIMITS.conne
 }
 
 /**
- * Returns how many connections one address may have. Where descriptors have lowered `connectionsMax`, a limit
+ * Returns how many connections one address may have. Where `connectionsMax` was lowered, a limit
  * that kept one address from taking all still does.
  */
 export function planAddress(

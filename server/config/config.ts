@@ -26,7 +26,7 @@ type Value<O> = O extends { readonly form: Form<infer T> }
 /** The complete and checked configuration. An option without a value is null. */
 export type Config =
   & { readonly [K in keyof typeof OPTIONS]: Value<(typeof OPTIONS)[K]> }
-  & { readonly limits: Limits };
+  & { readonly limits: Limits; readonly isConnectionsMaxGiven: boolean };
 
 /** Looks up an environment variable. */
 export type ReadVariable = (name: string) => string | undefined;
@@ -73,6 +73,7 @@ export function configOf(words: Words, env: ReadVariable, readText: (path: strin
   const config = {
     ...read(OPTIONS),
     limits: Object.fromEntries(LIMIT_NAMES.map((limit) => [limit, limits[LIMIT_KEYS[limit]]])),
+    isConnectionsMaxGiven: given("connectionsMax") !== undefined,
     // Sound, because the entries come from the tables from which the type is derived.
   } as unknown as Config;
   checkPairs(config);

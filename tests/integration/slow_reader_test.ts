@@ -70,6 +70,14 @@ async function holdWithLongReasons(
   return client;
 }
 
+/** Returns the bytes in the kernel's send queue of each socket at these local ports (proc_net(5)). */
+function sendQueues(...ports: readonly number[]): number[] {
+  const rows = Deno.readTextFileSync("/proc/net/tcp").matchAll(/^ *\d+: \w+:(\w+) \S+ \w+ (\w+):/gm);
+  return [...rows].filter(([, port]) => ports.includes(Number(`0x${port}`))).map((row) =>
+    Number(`0x${row[2]}`)
+  );
+}
+
 /** Resident memory of a process in bytes (proc_pid_status(5)). */
 function memoryOf(pid: number): number {
   const [, kilobytes] = /^VmRSS:\s*(\d+) kB$/m.exec(Deno.readTextFileSync(`/proc/${pid}/status`)) ?? [];
@@ -99,7 +107,7 @@ Deno.test("[P-60] thousands of tiny frames that wait for their turn do not fill 
   ok(grownBy < 300_000_000, `${grownBy} bytes`);
 });
 
-Deno.test("[P-92] a daemon in a container takes no more locks than the container has memory for", async () => {
+Deno.test("[P-61] [P-92] a daemon in a container takes no more connections and locks than it has memory for", async () => {
   const script = `mount -t tmpfs none /sys/fs/cgroup && mkdir /sys/fs/cgroup/memory &&
     echo ${
     64 * 2 ** 20
@@ -108,12 +116,20 @@ Deno.test("[P-92] a daemon in a container takes no more locks than the container
   const tried = await runTool("unshare", [...contained, "true"]);
   if (tried?.code !== 0) return console.log("not tried: mount namespaces cannot be made here");
   using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path, [], {}, [], ["unshare", ...contained]);
+  const start = (...flags: string[]) =>
+    startDaemonProcess(directory.path, flags, {}, [], ["unshare", ...contained]);
+  await using daemon = await start();
   await using client = await connect(daemon.url);
   const hoard = async () => {
     for (let count = 0; count < 1_024; count++) await client.acquire("a", { mode: "NL" });
   };
   await rejects(hoard, { code: "LIMIT", message: /of 1024, which is its share of locksMax/ });
+  await using told = await start("--connections-max=200");
+  const limitsOf = async (asked: DaemonProcess) => {
+    const { body: { limits } } = await new RestPeer(asked).ask("GET /v1/status");
+    return [limits.connectionsMax, limits.connectionsPerAddressMax];
+  };
+  deepEqual([await limitsOf(daemon), await limitsOf(told)], [[64, 48], [200, 150]]);
 });
 
 /** A daemon that ends when its objects take more than 100 MB. */
@@ -292,6 +308,8 @@ for (const transport of ["tcp", "websocket", "http"]) {
       } else await stack.use(await DEAF_PEERS[transport]!(daemon)).say([HELLO, ...asks]);
     }
     const cut = await eventually("a cut", () => daemon.log.find(({ event }) => event === "connection.cut"));
+    const most = Math.max(...sendQueues(daemon.tcpPort, daemon.httpPort));
+    ok(most > 0 && most < 1_000_000, `the kernel keeps ${most} bytes for one connection`);
     deepEqual([cut.reason, cut.account], ["its client has most of unsentBytesMax", "127.0.0.1"]);
     equal((await client.who("job")).heldCount, 1, "ana reads no more than they do, on one connection");
   });

@@ -27,6 +27,7 @@ function read({ argv = [], env = {}, file }: Sources): Config {
 }
 
 const DEFAULTS: Config = {
+  isConnectionsMaxGiven: false,
   address: { host: "127.0.0.1", port: 13_123 },
   httpAddress: { host: "127.0.0.1", port: 13_124 },
   directory: "./locks",
@@ -134,7 +135,7 @@ const EACH: readonly [
     "CONNECTIONS_MAX",
     "connectionsMax",
     7_000,
-    limits({ connectionsMax: 7_000 }),
+    { ...limits({ connectionsMax: 7_000 }), isConnectionsMaxGiven: true },
   ],
   [
     "--locks-per-session-max",
