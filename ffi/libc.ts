@@ -400,11 +400,11 @@ export class Libc implements FileCalls, PollCalls, Disposable {
       const found = this.#call.getsockname(fd, address, Uint32Array.of(ADDRESS_BYTES));
       if (found === -1 || view.getUint16(2) !== port) continue;
       if (![AF_INET, AF_INET6].includes(view.getUint16(0, true))) continue;
-      const more = [[IPPROTO_TCP, TCP_NODELAY, 1], [IPPROTO_TCP, TCP_USER_TIMEOUT, deafMs], [
-        IPPROTO_TCP,
-        TCP_NOTSENT_LOWAT,
-        NOT_SENT_BYTES,
-      ]] as const;
+      const more = [
+        [IPPROTO_TCP, TCP_NODELAY, 1],
+        [IPPROTO_TCP, TCP_USER_TIMEOUT, deafMs],
+        [IPPROTO_TCP, TCP_NOTSENT_LOWAT, NOT_SENT_BYTES],
+      ] as const;
       return [...KEEP_ALIVE, ...more].every(([level, option, value]) =>
         this.#call.setsockopt(fd, level, option, Int32Array.of(value), 4) === 0
       );

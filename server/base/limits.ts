@@ -182,9 +182,11 @@ export function spareConnections(limit: number): number {
 const LOCK_BYTES = { directory: 8_192, etcd: 16_384 };
 /** The part of V8's limit that only young objects can have, in bytes. */
 const YOUNG_BYTES = 96 * 2 ** 20;
+/** The greatest part of the memory that a heap may fill: connections need the rest. */
+const HEAP_PART_MAX = 2 / 3;
 /**
- * The part of the memory that locks may have if the heap can outgrow it. V8 then lets the heap grow to four
- * times its live objects, and buffers and code need room, too.
+ * The part of the memory that locks may have if the heap can outgrow that. V8 then lets the heap grow to four
+ * times its live objects.
  */
 const LIVE_PART = 1 / 8;
 
@@ -198,6 +200,7 @@ const LIVE_PART = 1 / 8;
  * const MB = 2 ** 20;
  * equal(planLocks({ heapBytes: 4_192 * MB, memoryBytes: Infinity }, "directory"), 524_288);
  * equal(planLocks({ heapBytes: 4_192 * MB, memoryBytes: 1_024 * MB }, "directory"), 16_384);
+ * equal(planLocks({ heapBytes: 4_192 * MB, memoryBytes: 5_000 * MB }, "directory"), 80_000);
  * equal(planLocks({ heapBytes: 536 * MB, memoryBytes: 1_024 * MB }, "directory"), 56_320);
  * ```
  */
@@ -205,7 +208,7 @@ export function planLocks(
   { heapBytes, memoryBytes }: { readonly heapBytes: number; readonly memoryBytes: number },
   store: keyof typeof LOCK_BYTES,
 ): number {
-  const bytes = heapBytes > memoryBytes ? memoryBytes * LIVE_PART : heapBytes - YOUNG_BYTES;
+  const bytes = heapBytes > memoryBytes * HEAP_PART_MAX ? memoryBytes * LIVE_PART : heapBytes - YOUNG_BYTES;
   return Math.max(1, Math.floor(bytes / LOCK_BYTES[store]));
 }
 
