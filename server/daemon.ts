@@ -28,8 +28,8 @@ import { assert } from "./base/assert.ts";
 import { type Clock, epochMsOf, SYSTEM_CLOCK, TurnClock } from "./base/clock.ts";
 import { Timers } from "./base/deadlines.ts";
 import {
-  CONNECTION_BYTES,
   type DescriptorPlan,
+  fitLimits,
   type Limits,
   memoryLimit,
   planAddress,
@@ -470,15 +470,14 @@ function openStoreFor(
   if (!etcd) prepareDirectory(config, libc, log, clock);
   const timers = new Timers(() => clock.running.now());
   const memoryBytes = memoryLimit((path) => readKernelText(libc, path));
-  const fitting = config.isConnectionsMaxGiven ? Infinity : Math.ceil(memoryBytes / CONNECTION_BYTES);
-  const connectionsMax = Math.min(config.limits.connectionsMax, fitting);
-  const plan = planDescriptors(raiseDescriptorLimit(libc), { connectionsMax });
+  const fitted = fitLimits(config.limits, config.fittedLimits, memoryBytes);
+  const plan = planDescriptors(raiseDescriptorLimit(libc), fitted);
   const facts = etcd ? undefined : lookAtNfs(libc, directory);
   const heapBytes = getHeapStatistics().heap_size_limit;
   const locksMax = planLocks({ heapBytes, memoryBytes }, etcd ? "etcd" : "directory");
   const connectionsPerAddressMax = planAddress(plan, config.limits);
   const lowered = { ...plan, connectionsPerAddressMax, ...clientLimits(config.limits, facts?.leaseMs, log) };
-  const limits = { ...config.limits, ...lowered, locksMax };
+  const limits = { ...fitted, ...lowered, locksMax };
   // Reads the host name from the kernel, since asking the runtime takes one more permission.
   const host = readKernelText(libc, "/proc/sys/kernel/hostname")?.trim();
   const serverName = config.serverName ?? host ?? "distrilock";

@@ -39,7 +39,12 @@ export const LIMIT_RULES = {
   // The least has room for an error with a full `blockedBy`, escaped as above.
   outputBytesMax: [1_048_576, 65_536, COUNT_MAX, "bytes that wait to be sent on one connection"],
   /** The same for all connections together; the client with most of them is disconnected [P-60]. */
-  unsentBytesMax: [134_217_728, 65_536, COUNT_MAX, "bytes that wait to be sent on all connections"],
+  unsentBytesMax: [
+    134_217_728,
+    65_536,
+    COUNT_MAX,
+    "bytes that wait to be sent on all connections; by default less below 4 GB",
+  ],
   /** Lock files that stay open after their last release, so that the next acquire is fast; 0 = none. */
   idleFilesMax: [1_024, 0, COUNT_MAX, "lock files kept open after release"],
   /** How long a connection may stay without a hello, in milliseconds [P-12]. */
@@ -244,10 +249,21 @@ export function memoryLimit(read: (path: string) => string | undefined): number 
 }
 
 /**
- * Memory for each connection, in bytes, unless their number is configured. A hostile one takes a third of it
- * with messages that it does not finish, and half is for locks.
+ * The limits whose defaults follow the memory, with the bytes of it for each unit. A hostile connection takes
+ * a third of them with messages that it does not finish, an unsent byte up to 8 with its garbage.
  */
-export const CONNECTION_BYTES = 2 ** 20;
+const BYTES_PER_UNIT = { connectionsMax: 2 ** 20, unsentBytesMax: 32 };
+export type FittedLimit = keyof typeof BYTES_PER_UNIT;
+export const FITTED_LIMITS = Object.keys(BYTES_PER_UNIT) as readonly FittedLimit[];
+
+/** Lowers the limits `fitted` to what there is memory for. */
+export function fitLimits(limits: Limits, fitted: readonly FittedLimit[], memoryBytes: number): Limits {
+  const lowered = { ...limits };
+  for (const name of fitted) {
+    lowered[name] = Math.min(limits[name], Math.ceil(memoryBytes / BYTES_PER_UNIT[name]));
+  }
+  return { ...lowered, unsentBytesMax: Math.max(lowered.unsentBytesMax, limits.outputBytesMax) };
+}
 
 /** Fewest connections and fewest lock files with which a daemon is useful. */
 export const DESCRIPTORS_LEAST = 16;

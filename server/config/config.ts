@@ -6,7 +6,15 @@
  * @module
  */
 import { UsageError, Words } from "../../client/cli/command.ts";
-import { addressShare, checkLimits, LIMIT_NAMES, type Limits, LimitsError } from "../base/limits.ts";
+import {
+  addressShare,
+  checkLimits,
+  FITTED_LIMITS,
+  type FittedLimit,
+  LIMIT_NAMES,
+  type Limits,
+  LimitsError,
+} from "../base/limits.ts";
 import { clientUrl, hostName, type ManagedCluster, otherHosts } from "../managed/managed_cluster.ts";
 import {
   configOptions,
@@ -26,7 +34,11 @@ type Value<O> = O extends { readonly form: Form<infer T> }
 /** The complete and checked configuration. An option without a value is null. */
 export type Config =
   & { readonly [K in keyof typeof OPTIONS]: Value<(typeof OPTIONS)[K]> }
-  & { readonly limits: Limits; readonly isConnectionsMaxGiven: boolean };
+  & {
+    readonly limits: Limits;
+    /** Those that were not given, and that the daemon lowers to fit its memory. */
+    readonly fittedLimits: readonly FittedLimit[];
+  };
 
 /** Looks up an environment variable. */
 export type ReadVariable = (name: string) => string | undefined;
@@ -73,7 +85,7 @@ export function configOf(words: Words, env: ReadVariable, readText: (path: strin
   const config = {
     ...read(OPTIONS),
     limits: Object.fromEntries(LIMIT_NAMES.map((limit) => [limit, limits[LIMIT_KEYS[limit]]])),
-    isConnectionsMaxGiven: given("connectionsMax") !== undefined,
+    fittedLimits: FITTED_LIMITS.filter((limit) => given(limit) === undefined),
     // Sound, because the entries come from the tables from which the type is derived.
   } as unknown as Config;
   checkPairs(config);

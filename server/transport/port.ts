@@ -234,6 +234,7 @@ export function decrypt(raw: Duplex, options: TlsOptions): TLSSocket {
     },
   });
   const stream = new TLSSocket(gate, { isServer: true, secureContext });
+  writeInPieces(stream);
   // The stream above reports the same errors.
   for (const each of [raw, gate]) each.on("error", () => {});
   raw.on("close", () => stream.destroy());
@@ -263,6 +264,37 @@ export function decrypt(raw: Duplex, options: TlsOptions): TLSSocket {
   };
   feed().catch((error) => stream.destroy(error));
   return stream;
+}
+
+/** How much the runtime gets to write at a time, in bytes. */
+const WRITE_BYTES_MAX = 65_536;
+
+/**
+ * Has a socket hand long writes to the runtime in pieces. That keeps the whole of a write that was cut short
+ * until the socket is collected as garbage (seen with 2.9.6), and a closed one may wait long for its last
+ * turn. So peers that were cut for not reading would fill the memory.
+ */
+export function writeInPieces(socket: Duplex): void {
+  const write = socket._write.bind(socket);
+  const writeAll = (rest: Buffer, done: (error?: Error | null) => void) => {
+    if (rest.length <= WRITE_BYTES_MAX) return write(rest, "buffer" as BufferEncoding, done);
+    const goOn = (error?: Error | null) => {
+      if (error || socket.destroyed || rest.length === 0) {
+        rest = Buffer.alloc(0);
+        return done(error);
+      }
+      // A copy: a view would keep the whole.
+      const piece = Buffer.from(rest.subarray(0, WRITE_BYTES_MAX));
+      rest = rest.subarray(piece.length);
+      writeAll(piece, goOn);
+    };
+    goOn();
+  };
+  const bytesOf = (chunk: string | Buffer, encoding: BufferEncoding) =>
+    typeof chunk === "string" ? Buffer.from(chunk, encoding) : chunk;
+  socket._write = (chunk, encoding, done) => writeAll(bytesOf(chunk, encoding), done);
+  socket._writev = (chunks, done) =>
+    writeAll(Buffer.concat(chunks.map(({ chunk, encoding }) => bytesOf(chunk, encoding))), done);
 }
 
 /**
@@ -318,12 +350,10 @@ export class TlsSocket implements Socket {
   }
 
   write(bytes: Uint8Array): Promise<number> {
+    // A copy, since the caller may reuse its buffer before all is encrypted.
+    const piece = Buffer.from(bytes.subarray(0, WRITE_BYTES_MAX));
     return new Promise((resolve, reject) => {
-      // A copy, since the caller may reuse its buffer before all is encrypted.
-      this.#stream.write(
-        Buffer.from(bytes),
-        (error) => error ? reject(this.#failure(error)) : resolve(bytes.length),
-      );
+      this.#stream.write(piece, (error) => error ? reject(this.#failure(error)) : resolve(piece.length));
     });
   }
 

@@ -325,7 +325,8 @@ class TcpConnection extends Connection implements Wire {
     } catch (error) {
       this.#sending = undefined;
       if (!isConnectionError(error)) this.#connections.log.warn("tcp.send_failed", { error });
-      await this.#connections.serve(this, () => this.cut());
+      // Not `await`, which would keep the bytes until the peer's turn.
+      return this.#connections.serve(this, () => this.cut());
     }
   }
 

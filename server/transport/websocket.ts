@@ -29,6 +29,7 @@ import {
 } from "../dialect/conversation.ts";
 import { GobAnswers, readGobRequest } from "../dialect/legacy.ts";
 import { Connection, type Connections, PIECE_BYTES } from "./connections.ts";
+import { writeInPieces } from "./port.ts";
 
 /**
  * The subprotocol that is accepted when a client names it. It must name one to send an access key, see
@@ -73,6 +74,7 @@ export function acceptWebSocket(
       `Sec-WebSocket-Accept: ${accept}\r\n` +
       (named.includes(SUBPROTOCOL) ? `Sec-WebSocket-Protocol: ${SUBPROTOCOL}\r\n` : "") + "\r\n",
   );
+  writeInPieces(socket);
   new WebSocketConnection(socket, options).begin(early);
 }
 
@@ -91,8 +93,11 @@ class WebSocketConnection extends Connection implements Wire {
   #speaksGob = false;
   /** The payload of the last ping, until it is answered. */
   #pong: Uint8Array | undefined;
+  /** Frames for the socket. They wait here while that is full: there a short one takes many times its size. */
   #written: string[] = [];
   #writtenLength = 0;
+  /** The length of those of them that are of earlier turns. */
+  #waiting = 0;
   /** The status with which the connection is being closed; undefined while it is open. */
   #closing: CloseCode | undefined;
   #isCloseSent = false;
@@ -115,7 +120,11 @@ class WebSocketConnection extends Connection implements Wire {
     connections.turn(() => connections.enter(this, connections.refusalFor(this.peer)));
     let reading = Promise.resolve();
     socket.on("data", (bytes: Uint8Array) => reading = this.#read(bytes));
-    socket.on("drain", () => connections.setUnsent(this, 0));
+    socket.on("drain", () => {
+      this.#tellUnsent();
+      if (this.#waiting === 0 && !this.#pong) return;
+      void connections.serve(this, () => this.#closing === undefined && connections.hasToSend(this));
+    });
     // A failed connection is always closed as well.
     socket.on("error", () => {});
     // In its share of the time: thousands of locks may end with it, and many connections at once.
@@ -140,7 +149,7 @@ class WebSocketConnection extends Connection implements Wire {
 
   send(frame: string): void {
     if (this.#closing !== undefined) return;
-    if (this.#written.length === 0) this.#connections.hasToSend(this);
+    if (this.#writtenLength === this.#waiting) this.#connections.hasToSend(this);
     this.#written.push(frame);
     this.#writtenLength += frame.length;
   }
@@ -160,18 +169,23 @@ class WebSocketConnection extends Connection implements Wire {
     if (this.#closing !== undefined) return;
     this.#closing = code;
     this.#timer = setTimeout(() => {
-      this.#written = [frame];
+      this.#written.push(frame);
       this.#connections.turn(() => this.#connections.hasToSend(this));
     }, this.#connections.limits.refusalPauseMs);
   }
 
   flush(): void {
-    const written = this.#written;
-    this.#written = [];
-    this.#writtenLength = 0;
-    if (this.#socket.destroyed || this.#isCloseSent) return;
+    if (this.#socket.destroyed || this.#isCloseSent) return this.#forgetWritten();
     // Read before the write: the output of one turn, however long, proves no slow reader.
-    if (this.#connections.cutSlow(this, this.#socket.writableLength)) return;
+    if (this.#connections.cutSlow(this, this.#socket.writableLength + this.#waiting)) return;
+    if (!this.#socket.writableNeedDrain || this.#closing !== undefined) this.#writeAll();
+    this.#waiting = this.#writtenLength;
+    this.#tellUnsent();
+  }
+
+  #writeAll(): void {
+    const written = this.#written;
+    this.#forgetWritten();
     this.#connections.commit();
     // Joins all frames of a turn into one write.
     this.#socket.cork();
@@ -180,16 +194,24 @@ class WebSocketConnection extends Connection implements Wire {
     for (const frame of written) this.#socket.write(this.#encode(frame));
     if (this.#closing !== undefined) this.#sayClose(this.#closing);
     this.#socket.uncork();
+  }
+
+  #forgetWritten(): void {
+    this.#written = [];
+    this.#writtenLength = this.#waiting = 0;
+  }
+
+  #tellUnsent(): void {
     // Only then is there an event for its end.
-    const unsent = this.#socket.writableNeedDrain ? this.#socket.writableLength : 0;
-    this.#connections.setUnsent(this, unsent, this.conversation.account);
+    const writing = this.#socket.writableNeedDrain ? this.#socket.writableLength : 0;
+    this.#connections.setUnsent(this, writing + this.#waiting, this.conversation.account);
   }
 
   cut(): void {
     clearTimeout(this.#timer);
     this.#cancelCut?.();
     this.#closing ??= CLOSE.policy;
-    this.#written = [];
+    this.#forgetWritten();
     this.#socket.destroy();
     this.#connections.gone(this);
   }
@@ -227,7 +249,7 @@ class WebSocketConnection extends Connection implements Wire {
         await served;
       }
       // A peer that sends more requests than it reads answers has to wait; its output must not fill memory.
-      if (this.#socket.writableNeedDrain) {
+      if (this.#isBehind) {
         this.#socket.pause();
         await this.#drained();
       }
@@ -249,10 +271,16 @@ class WebSocketConnection extends Connection implements Wire {
     return introduced || (this.#next && this.#next.opcode !== OPCODE.close) ? backlog : undefined;
   }
 
+  /** Whether requests wait for the peer to read. Events stop sooner, so they hold up no renewal [P-62]. */
+  get #isBehind(): boolean {
+    return this.#socket.writableNeedDrain &&
+      this.#writtenLength >= this.#connections.limits.outputBytesMax / 2;
+  }
+
   /** Resolves when the peer has read enough, or is gone. */
   async #drained(): Promise<void> {
     const socket = this.#socket;
-    if (!socket.writableNeedDrain || socket.destroyed) return;
+    if (!this.#isBehind || socket.destroyed) return;
     const { promise, resolve } = Promise.withResolvers<void>();
     socket.once("drain", resolve).once("close", resolve);
     await promise;

@@ -3,6 +3,7 @@ import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { type Client, connect } from "../../client/mod.ts";
 import { EtcdStore } from "../../server/store/etcd/etcd_store.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
+import { hasOpenssl, startTlsDaemon } from "../support/certificates.ts";
 import {
   type DaemonProcess,
   startDaemonProcess,
@@ -12,6 +13,7 @@ import {
 import { openSockets, socketsBackTo } from "../support/descriptors.ts";
 import { eventually, within } from "../support/eventually.ts";
 import { FakeEtcd } from "../support/fake_etcd.ts";
+import { UPGRADE } from "../support/raw_http.ts";
 import { connectRaw, TRANSPORTS } from "../support/raw_peer.ts";
 import { OPCODE, RawWebSocket, webSocketBytes } from "../support/raw_web_socket.ts";
 import { RestPeer } from "../support/rest_peer.ts";
@@ -53,7 +55,7 @@ const DEAF_PEERS: Readonly<Record<string, (daemon: DaemonProcess) => Promise<Dea
   },
 };
 
-async function writeAll(socket: Deno.TcpConn, bytes: Uint8Array): Promise<void> {
+async function writeAll(socket: Deno.Conn, bytes: Uint8Array): Promise<void> {
   for (let sent = 0; sent < bytes.length;) sent += await socket.write(bytes.subarray(sent));
 }
 
@@ -78,9 +80,9 @@ function sendQueues(...ports: readonly number[]): number[] {
   );
 }
 
-/** Resident memory of a process in bytes (proc_pid_status(5)). */
-function memoryOf(pid: number): number {
-  const [, kilobytes] = /^VmRSS:\s*(\d+) kB$/m.exec(Deno.readTextFileSync(`/proc/${pid}/status`)) ?? [];
+/** Resident memory of a process in bytes, now or at its peak (proc_pid_status(5)). */
+function memoryOf(pid: number, field: "VmRSS" | "VmHWM" = "VmRSS"): number {
+  const [, kilobytes] = Deno.readTextFileSync(`/proc/${pid}/status`).match(`${field}:\\s*(\\d+) kB`) ?? [];
   return Number(kilobytes) * 1_024;
 }
 
@@ -124,12 +126,13 @@ Deno.test("[P-61] [P-92] a daemon in a container takes no more connections and l
     for (let count = 0; count < 1_024; count++) await client.acquire("a", { mode: "NL" });
   };
   await rejects(hoard, { code: "LIMIT", message: /of 1024, which is its share of locksMax/ });
-  await using told = await start("--connections-max=200");
+  await using told = await start("--connections-max=200", "--unsent-bytes-max=9000000");
   const limitsOf = async (asked: DaemonProcess) => {
     const { body: { limits } } = await new RestPeer(asked).ask("GET /v1/status");
-    return [limits.connectionsMax, limits.connectionsPerAddressMax];
+    return [limits.connectionsMax, limits.connectionsPerAddressMax, limits.unsentBytesMax];
   };
-  deepEqual([await limitsOf(daemon), await limitsOf(told)], [[64, 48], [200, 150]]);
+  deepEqual(await limitsOf(daemon), [64, 48, 2 ** 21]);
+  deepEqual(await limitsOf(told), [200, 150, 9_000_000]);
 });
 
 /** A daemon that ends when its objects take more than 100 MB. */
@@ -315,6 +318,50 @@ for (const transport of ["tcp", "websocket", "http"]) {
   });
 }
 
+for (const scheme of ["distrilock", "distrilocks", "ws", "wss"]) {
+  const [isTls, isWebSocket] = [/[ks]s$/.test(scheme), scheme.startsWith("ws")];
+  Deno.test(`[P-60] [I-11] answers are not kept for connections that were cut (${scheme})`, {
+    ignore: isTls && !hasOpenssl(),
+  }, async () => {
+    using directory = temporaryDirectory();
+    const how = [["--unsent-bytes-max=10000000"], { DENO_V8_FLAGS: "--max-old-space-size=100" }] as const;
+    await using daemon: DaemonProcess & { ca?: string } = isTls
+      ? await startTlsDaemon(...how)
+      : await startDaemonProcess(directory.path, ...how);
+    await using client = await connect(daemon.url, { name: LONG_TEXT, host: LONG_TEXT, ca: daemon.ca });
+    await Promise.all(
+      Array.from({ length: 1_000 }, () => client.acquire("long", { mode: "CR", reason: LONG_TEXT })),
+    );
+    const frame = (text: string) =>
+      isWebSocket
+        ? webSocketBytes({ opcode: OPCODE.text, payload: ENCODER.encode(text) })
+        : ENCODER.encode(`${text}\n`);
+    const place = { hostname: "127.0.0.1", port: isWebSocket ? daemon.httpPort : daemon.tcpPort };
+    const upgrade = ["GET /v1/ws HTTP/1.1", "Host: localhost", ...UPGRADE, "", ""].join("\r\n");
+    using stack = new DisposableStack();
+    const open = async () => {
+      const socket = daemon.ca
+        ? await Deno.connectTls({ ...place, caCerts: [daemon.ca] })
+        : await Deno.connect(place);
+      stack.use(socket);
+      for (const bytes of [...isWebSocket ? [ENCODER.encode(upgrade)] : [], frame(HELLO)]) {
+        await writeAll(socket, bytes);
+        await socket.read(new Uint8Array(4_096));
+      }
+      return socket;
+    };
+    const sockets: Deno.Conn[] = [];
+    while (sockets.length < 500) sockets.push(...await Promise.all(Array.from({ length: 50 }, open)));
+    const before = memoryOf(daemon.pid);
+    await Promise.all(sockets.map((socket) => writeAll(socket, frame('{"id":2,"op":"who","name":"long"}'))));
+    // Each is answered, or cut.
+    await Promise.allSettled(sockets.map((socket) => socket.read(new Uint8Array(1))));
+    // The answers have 800 MB.
+    const grownBy = memoryOf(daemon.pid, "VmHWM") - before;
+    ok(grownBy < 300_000_000, `${grownBy} bytes`);
+  });
+}
+
 for (const [transport, connectDeaf] of Object.entries(DEAF_PEERS)) {
   Deno.test(`[P-60] [P-62] events of others cut none of many watchers that do not read (${transport})`, async () => {
     using directory = temporaryDirectory();
@@ -348,6 +395,19 @@ for (const [transport, connectDeaf] of Object.entries(DEAF_PEERS)) {
     await beginManyWaits(client, "job");
     equal((await client.who("job")).heldCount, 1);
     ok(daemon.log.every(({ event }) => event !== "connection.cut"));
+  });
+
+  Deno.test(`[P-62] events of others that a client has not read hold up none of its requests (${transport})`, async () => {
+    using directory = temporaryDirectory();
+    await using daemon = await startDaemonProcess(directory.path);
+    await using client = await connect(daemon.url, { name: LONG_TEXT, host: LONG_TEXT });
+    using deaf = await connectDeaf(daemon);
+    await deaf.say([HELLO, '{"id":2,"op":"watch"}']);
+    for (const id of [3, 4, 5]) {
+      await deaf.say([`{"id":${id},"op":"acquire","name":"job${id}"}`]);
+      await eventually(`its lock ${id}`, async () => (await client.who(`job${id}`)).heldCount === 1);
+      if (id === 3) await beginManyWaits(client, "job3");
+    }
   });
 
   Deno.test(`one answer longer than outputBytesMax may wait to be read, and others too (${transport})`, async () => {

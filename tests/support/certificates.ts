@@ -30,12 +30,15 @@ export function hasOpenssl(): boolean {
 /** Starts a daemon with TLS on a new directory. Its `url` is for TLS; `ca` is the authority, in PEM. */
 export async function startTlsDaemon(
   flags: readonly string[] = [],
+  environment: Readonly<Record<string, string>> = {},
 ): Promise<DaemonProcess & { readonly ca: string }> {
   await using started = new AsyncDisposableStack();
   const { path } = started.use(temporaryDirectory());
   const { ca, cert, key } = makeCertificates(path, "right");
   const all = ["--tls-cert", cert, "--tls-key", key, ...flags];
-  const daemon = started.use(await startDaemonProcess(`${path}/locks`, all, {}, [`--allow-read=${path}`]));
+  const daemon = started.use(
+    await startDaemonProcess(`${path}/locks`, all, environment, [`--allow-read=${path}`]),
+  );
   const resources = started.move();
   return {
     ...daemon,

@@ -27,7 +27,7 @@ function read({ argv = [], env = {}, file }: Sources): Config {
 }
 
 const DEFAULTS: Config = {
-  isConnectionsMaxGiven: false,
+  fittedLimits: ["connectionsMax", "unsentBytesMax"],
   address: { host: "127.0.0.1", port: 13_123 },
   httpAddress: { host: "127.0.0.1", port: 13_124 },
   directory: "./locks",
@@ -123,7 +123,7 @@ const EACH: readonly [
     "UNSENT_BYTES_MAX",
     "unsentBytesMax",
     2_000_000,
-    limits({ unsentBytesMax: 2_000_000 }),
+    { ...limits({ unsentBytesMax: 2_000_000 }), fittedLimits: ["connectionsMax"] },
   ],
   ["--request-timeout", "5s", "REQUEST_TIMEOUT", "requestTimeout", "5s", limits({ requestTimeoutMs: 5_000 })],
   ["--refusal-pause", "0ms", "REFUSAL_PAUSE", "refusalPause", "0ms", limits({ refusalPauseMs: 0 })],
@@ -135,7 +135,7 @@ const EACH: readonly [
     "CONNECTIONS_MAX",
     "connectionsMax",
     7_000,
-    { ...limits({ connectionsMax: 7_000 }), isConnectionsMaxGiven: true },
+    { ...limits({ connectionsMax: 7_000 }), fittedLimits: ["unsentBytesMax"] },
   ],
   [
     "--locks-per-session-max",
