@@ -84,6 +84,8 @@ const STRANGER_BYTES_MAX = 16_384;
 const STRANGER_REQUEST_BYTES = 1_024;
 /** How much is parsed at a time, in bytes: so the rest of a stranger's flood never is. */
 export const PIECE_BYTES = 4_096;
+/** Time limit for a peer to read the last frames before the connection ends, in milliseconds. */
+export const LAST_WORDS_MS = 5_000;
 
 /** The common state of all connections of a daemon. */
 export class Connections {

@@ -19,7 +19,7 @@ import type { Fault } from "../../client/protocol/codes.ts";
 import { LineFrames } from "../../client/protocol/frames.ts";
 import { CLOSE, type Conversation, type Dialects, type Wire } from "../dialect/conversation.ts";
 import { GobAnswers, GobRequests, isGob } from "../dialect/legacy.ts";
-import { Connection, type Connections, PIECE_BYTES } from "./connections.ts";
+import { Connection, type Connections, LAST_WORDS_MS, PIECE_BYTES } from "./connections.ts";
 import {
   CLOSE_MS,
   isConnectionError,
@@ -32,8 +32,6 @@ import {
 
 /** Largest read buffer of a connection, in bytes: it grows up to that when reads fill it. */
 const READ_BYTES_MAX = 65_536;
-/** Time limit for a peer to read the last frames before the connection ends, in milliseconds. */
-const LAST_WORDS_MS = 5_000;
 /** How long a peer may continue to send after it was told that the connection ends, in milliseconds. */
 const LINGER_MS = 1_000;
 const OPENING_BRACE = 0x7b;

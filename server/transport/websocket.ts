@@ -28,7 +28,7 @@ import {
   type Wire,
 } from "../dialect/conversation.ts";
 import { GobAnswers, readGobRequest } from "../dialect/legacy.ts";
-import { Connection, type Connections, PIECE_BYTES } from "./connections.ts";
+import { Connection, type Connections, LAST_WORDS_MS, PIECE_BYTES } from "./connections.ts";
 import { writeInPieces } from "./port.ts";
 
 /**
@@ -93,7 +93,7 @@ class WebSocketConnection extends Connection implements Wire {
   #speaksGob = false;
   /** The payload of the last ping, until it is answered. */
   #pong: Uint8Array | undefined;
-  /** Frames for the socket. They wait here while that is full: there a short one takes many times its size. */
+  /** Frames for the socket. They wait here while it is full: there a short one takes many times its size. */
   #written: string[] = [];
   #writtenLength = 0;
   /** The length of those of them that are of earlier turns. */
@@ -224,8 +224,14 @@ class WebSocketConnection extends Connection implements Wire {
   #sayClose(code: number): void {
     this.#isCloseSent = true;
     this.#connections.leave(this);
-    this.#socket.write(frameBytes(OPCODE.close, Uint8Array.of(code >> 8, code & 0xff)));
-    this.#cancelCut = this.#connections.cutLater(this, CLOSE_MS);
+    this.#cutIn(LAST_WORDS_MS);
+    const frame = frameBytes(OPCODE.close, Uint8Array.of(code >> 8, code & 0xff));
+    this.#socket.write(frame, () => this.#cutIn(CLOSE_MS));
+  }
+
+  #cutIn(delayMs: number): void {
+    this.#cancelCut?.();
+    if (!this.#socket.destroyed) this.#cancelCut = this.#connections.cutLater(this, delayMs);
   }
 
   async #read(bytes: Uint8Array): Promise<void> {
@@ -339,6 +345,7 @@ class WebSocketConnection extends Connection implements Wire {
     this.flush();
     if (this.#socket.destroyed) return;
     if (!this.#isCloseSent) {
+      this.#writeAll();
       this.#closing = CLOSE.normal;
       this.#sayClose(closeAnswer(payload));
     }

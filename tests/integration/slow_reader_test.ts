@@ -445,6 +445,23 @@ async function beginManyWaits(client: Client, name: string): Promise<void> {
   }
 }
 
+Deno.test("a WebSocket peer that closes gets all answers first, also if it reads them late", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path);
+  await using _holders = await holdWithLongReasons(daemon, "long", 400);
+  // The second pause is longer than a peer may take to answer a close frame.
+  for (const pauseMs of [0, 1_500]) {
+    using peer = await RawWebSocket.connect(daemon);
+    const texts = [HELLO, '{"id":2,"op":"who","name":"long"}', '{"id":3,"op":"ping"}'];
+    const frames = texts.map((text) => ({ opcode: OPCODE.text, payload: ENCODER.encode(text) }));
+    const close = { opcode: OPCODE.close, payload: new Uint8Array(0) };
+    await peer.write(Uint8Array.from([...frames, close].flatMap((frame) => [...webSocketBytes(frame)])));
+    await new Promise((resolve) => setTimeout(resolve, pauseMs));
+    const { messages, status } = await peer.hearToEnd();
+    deepEqual([pauseMs, messages.map((text) => JSON.parse(text).id), status], [pauseMs, [1, 2, 3], 1_000]);
+  }
+});
+
 Deno.test("a peer that asks and does not read is held up, and loses nothing when it reads", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, ["--output-bytes-max", "65536"]);
