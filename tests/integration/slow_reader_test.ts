@@ -445,6 +445,22 @@ async function beginManyWaits(client: Client, name: string): Promise<void> {
   }
 }
 
+Deno.test("a WebSocket peer gets the grant that came while it did not read, without asking again", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path, ["--heartbeat=1h"]);
+  await using _holders = await holdWithLongReasons(daemon, "long", 400);
+  await using client = await connect(daemon.url);
+  using peer = await RawWebSocket.connect(daemon);
+  for (const text of [HELLO, '{"id":2,"op":"who","name":"long"}', '{"id":3,"op":"acquire","name":"job"}']) {
+    await peer.say(text);
+  }
+  await eventually("its lock", async () => (await client.who("job")).heldCount === 1);
+  for (const id of [1, 2, 3]) {
+    const frame = await within(`answer ${id}`, peer.hear());
+    equal(JSON.parse(new TextDecoder().decode(frame?.payload)).id, id);
+  }
+});
+
 Deno.test("a WebSocket peer that closes gets all answers first, also if it reads them late", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
