@@ -270,9 +270,9 @@ export function decrypt(raw: Duplex, options: TlsOptions): TLSSocket {
 const WRITE_BYTES_MAX = 65_536;
 
 /**
- * Has a socket hand long writes to the runtime in pieces. That keeps the whole of a write that was cut short
- * until the socket is collected as garbage (seen with 2.9.6), and a closed one may wait long for its last
- * turn. So peers that were cut for not reading would fill the memory.
+ * Splits the long writes of a socket. The runtime keeps an unfinished write until the socket is collected as
+ * garbage (seen with 2.9.6), and a closed one may wait long for its last turn. Without this, peers that were
+ * cut for not reading would fill the memory.
  */
 export function writeInPieces(socket: Duplex): void {
   const write = socket._write.bind(socket);
