@@ -35,6 +35,7 @@ import {
   planAddress,
   planDescriptors,
   planLocks,
+  spareConnections,
 } from "./base/limits.ts";
 import { type Log, type LogFields, Throttle, throttledLog } from "./base/log.ts";
 import { randomText } from "./base/random_text.ts";
@@ -69,7 +70,8 @@ import type { openEtcdStore } from "./store/etcd/open_store.ts";
 import type { SessionId, Store, StoreEffect } from "./store/store.ts";
 import { joinInProcess } from "./transport/in_process.ts";
 import { checkCredentials, Port, type TlsCredentials } from "./transport/port.ts";
-import { Connections, httpShare } from "./transport/connections.ts";
+import { Connections, httpShare, SOCKET_BUFFER_BYTES } from "./transport/connections.ts";
+import { Orphans } from "./transport/orphans.ts";
 import { serveTcp } from "./transport/tcp.ts";
 
 /** Longest delay of the daemon's single timer, in milliseconds. */
@@ -148,6 +150,7 @@ export class Daemon {
       timers,
       log: throttled,
       limits,
+      orphans: resources.use(new Orphans(opened.libc, spareConnections(limits.connectionsMax), throttled)),
       afterTurn,
       commit,
       onBroken,
@@ -213,7 +216,7 @@ export class Daemon {
       // Not sooner than by heartbeats: without them a program may stand still for as long as it likes.
       const deafMs = heartbeatMs && Math.max(60_000, SILENT_BEATS_MAX * heartbeatMs);
       for (const address of Object.values(started.addresses)) {
-        if (address) opened.libc.tuneSocket(address.port, deafMs);
+        if (address) opened.libc.tuneSocket(address.port, deafMs, SOCKET_BUFFER_BYTES);
       }
       started.#logReady(config);
       return started;

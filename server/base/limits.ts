@@ -175,6 +175,7 @@ export const RESERVED_DESCRIPTORS = 48;
 /**
  * Returns how many connections are accepted above a limit of connections. So health checks work, locks can be
  * renewed and released, and others are told why they are refused, when the daemon or an address is full.
+ * As many closed ones may keep a descriptor, see `server/transport/orphans.ts`.
  */
 export function spareConnections(limit: number): number {
   return 16 + Math.floor(limit / 20);
@@ -282,12 +283,12 @@ export const DESCRIPTORS_LEAST = 16;
  * import { deepEqual } from "node:assert/strict";
  * import { DEFAULT_LIMITS } from "./limits.ts";
  *
- * deepEqual(planDescriptors(1_024, DEFAULT_LIMITS), { connectionsMax: 480, lockFilesMax: 456 });
- * deepEqual(planDescriptors(100_000, DEFAULT_LIMITS), { connectionsMax: 10_000, lockFilesMax: 89_436 });
+ * deepEqual(planDescriptors(1_024, DEFAULT_LIMITS), { connectionsMax: 472, lockFilesMax: 426 });
+ * deepEqual(planDescriptors(100_000, DEFAULT_LIMITS), { connectionsMax: 10_000, lockFilesMax: 88_920 });
  * ```
  */
 export function planDescriptors(softLimit: number, limits: Pick<Limits, "connectionsMax">): DescriptorPlan {
-  const reserved = RESERVED_DESCRIPTORS + spareConnections(0);
+  const reserved = RESERVED_DESCRIPTORS + 2 * spareConnections(0);
   const needed = reserved + 2 * DESCRIPTORS_LEAST;
   // This form refuses NaN as well.
   if (!(softLimit >= needed)) {
@@ -297,7 +298,7 @@ export function planDescriptors(softLimit: number, limits: Pick<Limits, "connect
   }
   const all = Math.min(Math.floor(softLimit), COUNT_MAX);
   const connectionsMax = Math.min(limits.connectionsMax, Math.floor((all - reserved) / 2));
-  const lockFilesMax = all - RESERVED_DESCRIPTORS - connectionsMax - spareConnections(connectionsMax);
+  const lockFilesMax = all - RESERVED_DESCRIPTORS - connectionsMax - 2 * spareConnections(connectionsMax);
   return { connectionsMax, lockFilesMax };
 }
 

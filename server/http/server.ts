@@ -200,6 +200,7 @@ export class HttpServer {
     const connection = new Connection(socket, connections);
     this.#connections.add(connection);
     this.#bySocket.set(socket, connection);
+    connections.orphans?.followSocket(socket, requestTimeoutMs);
     if (credentials) connection.cutIn(requestTimeoutMs);
     socket.on("close", () => {
       connection.cutIn(Infinity);

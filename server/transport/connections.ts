@@ -16,6 +16,7 @@ import { spareConnections } from "../base/limits.ts";
 import type { Log } from "../base/log.ts";
 import { Shares } from "../base/shares.ts";
 import { CLOSE, type Conversation } from "../dialect/conversation.ts";
+import type { Orphans } from "./orphans.ts";
 
 /**
  * A connection with a conversation: open from {@link Connections.enter} on, leaving from `leave` on, until
@@ -55,6 +56,7 @@ export interface ConnectionsOptions {
     readonly unsentBytesMax: number;
     readonly helloTimeoutMs: number;
   };
+  readonly orphans?: Orphans;
   /** Called at the end of each turn. Frames that it queues are sent as well. */
   readonly afterTurn: () => void;
   /** Called before frames are sent, and in a turn without any: what happened has to outlive this daemon. */
@@ -86,11 +88,14 @@ const STRANGER_REQUEST_BYTES = 1_024;
 export const PIECE_BYTES = 4_096;
 /** Time limit for a peer to read the last frames before the connection ends, in milliseconds. */
 export const LAST_WORDS_MS = 5_000;
+/** What the kernel keeps for each direction of a connection. By default a peer can make it megabytes. */
+export const SOCKET_BUFFER_BYTES = 131_072;
 
 /** The common state of all connections of a daemon. */
 export class Connections {
   readonly limits: ConnectionsOptions["limits"];
   readonly log: Log;
+  readonly orphans?: Orphans | undefined;
   /** Decides when requests are carried out. */
   readonly scheduler: Scheduler;
   /** Counts of events since the start. */
@@ -135,6 +140,7 @@ export class Connections {
     this.#options = options;
     this.limits = options.limits;
     this.log = options.log;
+    this.orphans = options.orphans;
     this.#shares = new Shares("connectionsMax", options.limits.connectionsMax);
     this.scheduler = new Scheduler(options.clock);
     this.#awaited = new Deadlines(options.timers, (connection, now) => this.#timeOut(connection, now));

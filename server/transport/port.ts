@@ -9,7 +9,7 @@ import { nextTick } from "node:process";
 import { Duplex } from "node:stream";
 import { createSecureContext, type SecureContext, TLSSocket } from "node:tls";
 import { gobRefusal, isGob } from "../dialect/legacy.ts";
-import { type Connections, endsShare, type Scheduler } from "./connections.ts";
+import { type Connections, endsShare, LAST_WORDS_MS, type Scheduler } from "./connections.ts";
 
 /** The credentials for TLS: PEM texts (RFC 7468). */
 export interface TlsCredentials {
@@ -84,7 +84,7 @@ export class Port {
   /** Accepts connections until the port is closed, and serves them until they end. `take` never rejects. */
   async serve(
     take: (socket: Socket) => Promise<void>,
-    connections: Pick<Connections, "acceptFailed" | "cameToWrongPort" | "timeForTls"> & {
+    connections: Pick<Connections, "acceptFailed" | "cameToWrongPort" | "timeForTls" | "orphans"> & {
       readonly scheduler: Pick<Scheduler, "nextLook" | "run">;
     },
   ): Promise<void> {
@@ -95,6 +95,7 @@ export class Port {
         const connection = await this.#listener.accept();
         connection.setNoDelay(true);
         connection.setKeepAlive(true);
+        connections.orphans?.followConn(connection, LAST_WORDS_MS);
         const { hostname } = connection.remoteAddr;
         const refuse: Refuse = async (first, stream) => {
           if (first[0] === TLS_HANDSHAKE) {

@@ -96,16 +96,16 @@ Deno.test("checkLimits calls the limits as it is told", () => {
 });
 
 const PLANS: readonly [softLimit: number, asked: number, connectionsMax: number, lockFilesMax: number][] = [
-  [96, 10_000, 16, 16],
-  [97, 10_000, 16, 17],
-  [256, 10_000, 96, 92],
-  [1_024, 10_000, 480, 456],
-  [1_024, 100, 100, 855],
-  [1_024, 1, 1, 959],
-  [20_064, 10_000, 10_000, 9_500],
-  [1_048_576, 10_000, 10_000, 1_038_012],
-  [1_024.9, 10_000, 480, 456],
-  [Infinity, 10_000, 10_000, 2 ** 31 - 1 - 64 - 10_500],
+  [112, 10_000, 16, 16],
+  [113, 10_000, 16, 17],
+  [256, 10_000, 88, 80],
+  [1_024, 10_000, 472, 426],
+  [1_024, 100, 100, 834],
+  [1_024, 1, 1, 943],
+  [20_080, 10_000, 10_000, 9_000],
+  [1_048_576, 10_000, 10_000, 1_037_496],
+  [1_024.9, 10_000, 472, 426],
+  [Infinity, 10_000, 10_000, 2 ** 31 - 1 - 80 - 11_000],
 ];
 
 Deno.test("planDescriptors shares out the soft limit", async (t) => {
@@ -117,12 +117,12 @@ Deno.test("planDescriptors shares out the soft limit", async (t) => {
 });
 
 Deno.test("planDescriptors refuses a soft limit below what the least needs", () => {
-  for (const softLimit of [95, 64, 0, -1, NaN]) {
+  for (const softLimit of [111, 64, 0, -1, NaN]) {
     throws(() => planDescriptors(softLimit, DEFAULT_LIMITS), (error) => {
       ok(error instanceof LimitsError);
       equal(
         error.message,
-        `Cannot serve with ${softLimit} open files: want at least 96; raise the soft limit (ulimit -n)`,
+        `Cannot serve with ${softLimit} open files: want at least 112; raise the soft limit (ulimit -n)`,
       );
       return true;
     });
@@ -132,12 +132,12 @@ Deno.test("planDescriptors refuses a soft limit below what the least needs", () 
 Deno.test("planDescriptors never plans more than there is, nor less than the least", () => {
   fc.assert(
     fc.property(
-      fc.integer({ min: 96, max: 2 ** 31 - 1 }),
+      fc.integer({ min: 112, max: 2 ** 31 - 1 }),
       fc.integer({ min: 1, max: 2 ** 31 - 1 }),
       (soft, asked) => {
         const plan = planDescriptors(soft, { connectionsMax: asked });
         const spare = spareConnections(plan.connectionsMax);
-        equal(plan.connectionsMax + spare + plan.lockFilesMax, soft - RESERVED_DESCRIPTORS);
+        equal(plan.connectionsMax + 2 * spare + plan.lockFilesMax, soft - RESERVED_DESCRIPTORS);
         ok(plan.connectionsMax <= asked);
         ok(plan.connectionsMax >= Math.min(asked, DESCRIPTORS_LEAST));
         ok(plan.lockFilesMax >= DESCRIPTORS_LEAST);

@@ -1,0 +1,86 @@
+// What the kernel keeps for the sockets of a daemon: it counts for the memory of its container.
+import { deepEqual, equal, ok } from "node:assert/strict";
+import { connect } from "../../client/mod.ts";
+import { hasOpenssl, startTlsDaemon } from "../support/certificates.ts";
+import { type DaemonProcess, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
+import { openSockets, socketsBackTo } from "../support/descriptors.ts";
+import { eventually } from "../support/eventually.ts";
+import { runTool } from "../support/tools.ts";
+
+/**
+ * Asks for a long answer and the end of the connection: once, then 25 times from another address. It reads
+ * only afterwards. In Python, since Deno cannot give a socket a small window.
+ */
+const LATE_READERS = String.raw`
+import json, socket, ssl, sys, time
+scheme, port, is_tls = sys.argv[1], int(sys.argv[2]), sys.argv[3] == "true"
+asks = [b'{"id":1,"op":"hello","version":1}', b'{"id":2,"op":"who","name":"long"}', b'{"id":3,"op":"bye"}']
+head = b"GET %s HTTP/1.1\r\nHost: localhost\r\nConnection: %s\r\n\r\n"
+upgrade = b"Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: " + 22 * b"A" + b"=="
+request = {
+    "tcp": b"\n".join(asks) + b"\n",
+    "http": head % (b"/v1/names/long", b"close"),
+    "websocket": head % (b"/v1/ws", upgrade) + b"".join(bytes([129, 128 + len(a), 0, 0, 0, 0]) + a for a in asks),
+}[scheme]
+
+def ask(address):
+    peer = socket.socket()
+    peer.settimeout(10)
+    peer.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+    peer.bind((address, 0))
+    peer.connect(("127.0.0.1", port))
+    if is_tls: peer = ssl._create_unverified_context().wrap_socket(peer)
+    peer.sendall(request)
+    peer.recv(1)
+    return peer
+
+def is_reset(peer):
+    return peer.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0] == 7
+
+first, others = ask("127.0.0.2"), [ask("127.0.0.3") for _ in range(25)]
+end = time.monotonic() + 10
+while sum(map(is_reset, others)) < 8 and time.monotonic() < end: time.sleep(0.01)
+print(json.dumps({"holders": first.makefile("rb").read().count(b'"reason"'), "reset": sum(map(is_reset, others))}))
+`;
+
+for (const transport of ["tcp", "websocket", "http"]) {
+  for (const isTls of [false, true]) {
+    Deno.test(`[P-60] few closed connections keep unread answers (${transport}${isTls ? ", TLS" : ""})`, {
+      ignore: isTls && !hasOpenssl(),
+    }, async () => {
+      using directory = temporaryDirectory();
+      // That makes 18 spare ones, for 26.
+      const flags = ["--connections-max=40"];
+      await using daemon: DaemonProcess & { ca?: string } = isTls
+        ? await startTlsDaemon(flags)
+        : await startDaemonProcess(directory.path, flags);
+      await using client = await connect(daemon.url, { ca: daemon.ca });
+      const hold = () => client.acquire("long", { mode: "CR", reason: "r".repeat(250) });
+      await Promise.all(Array.from({ length: 100 }, hold));
+      const before = openSockets(daemon.pid);
+      const port = transport === "tcp" ? daemon.tcpPort : daemon.httpPort;
+      const run = await runTool("python3", ["-c", LATE_READERS, transport, `${port}`, `${isTls}`]);
+      if (!run) return;
+      equal(run.code, 0, run.text);
+      deepEqual(JSON.parse(run.text), { holders: 100, reset: 8 });
+      const line = await eventually(
+        "a warning",
+        () => daemon.log.find((l) => l.event === "connection.reset"),
+      );
+      equal(line.peer, "127.0.0.3");
+      await socketsBackTo(before, daemon.pid);
+    });
+  }
+}
+
+Deno.test("[P-60] a peer cannot make the kernel's buffers of its connection grow", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path);
+  for (const [scheme, port] of [["distrilock", daemon.tcpPort], ["ws", daemon.httpPort]]) {
+    await using client = await connect(`${scheme}://127.0.0.1:${port}`);
+    await Promise.all(Array.from({ length: 10_000 }, () => client.who("n".repeat(200))));
+    const run = await runTool("ss", ["-Htm", "state", "established", `sport = :${port}`]);
+    if (!run) return;
+    ok(/\brb131072,.*\btb131072,/.test(run.text), run.text);
+  }
+});
