@@ -167,7 +167,10 @@ export interface Lock extends AsyncDisposable {
    * grace of the session; without a grace, for three heartbeats (45 s by default).
    */
   readonly signal: AbortSignal;
-  /** When the lock ends by itself, in milliseconds since 1970 by the server's clock; undefined: never. */
+  /**
+   * When the lock ends by itself, in milliseconds since 1970 by the server's clock as it went at the grant or
+   * last renewal; undefined: never. For logs: {@link remaining} is right also when a clock is set.
+   */
   readonly expires: number | undefined;
   /**
    * The value that the last holder left on the name, read at the grant; undefined: none. For several names:
@@ -467,6 +470,7 @@ class SessionLock implements Lock {
 
   release(): Promise<void> {
     const isLost = this.signal.aborted;
+    if (isLost) thrownHere(this.signal.reason);
     if (this.#released === undefined) this.releasing(isLost ? this.#releaseLost() : this.#releaseThere());
     return this.#released!;
   }
@@ -631,7 +635,7 @@ class SessionLock implements Lock {
         this.#locks.forget(this.id);
         this.lose("expired", { cause: error });
       } else if (!(error instanceof ConnectionError)) throw error;
-      throw this.signal.aborted ? this.signal.reason : error;
+      throw this.signal.aborted ? thrownHere(this.signal.reason) : error;
     }
   }
 

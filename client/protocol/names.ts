@@ -74,6 +74,13 @@ export function lockNameOf(text: string): string {
   );
 }
 
+/** Returns why a text has no lock name by {@link lockNameOf}, or is empty. */
+export function escapedNameFault(text: string): string | undefined {
+  const name = text && lockNameOf(text);
+  const fault = lockNameFault(name);
+  return fault && name !== text ? `${fault} when it is escaped` : fault;
+}
+
 /**
  * Returns the text for a lock name, or undefined when {@link lockNameOf} returns that name for no text.
  *

@@ -114,6 +114,6 @@ function errorOf(event: { readonly message?: unknown }): Error {
   // No runtime passes on the text of a refusal, which names the right port.
   const hint = "is that its port for HTTP, and does it want ws:// or wss://?";
   return new Error(
-    /\b(400|101|h2 alpn|protocol ?version)\b/i.test(message) ? `${message}; ${hint}` : message,
+    /\b(400|101)\b|h2 alpn|protocol.?version/i.test(message) ? `${message}; ${hint}` : message,
   );
 }

@@ -20,7 +20,7 @@ import {
   LIFE_MS_MIN,
   WORD_BYTES_MAX,
 } from "../../client/protocol/limits.ts";
-import { lockNameFault, lockNameOf } from "../../client/protocol/names.ts";
+import { escapedNameFault, lockNameOf } from "../../client/protocol/names.ts";
 import { shown } from "../../client/protocol/codec.ts";
 import { isAccessKeyText } from "../../client/protocol/text.ts";
 import { SOFTWARE_VERSION } from "../../client/protocol/version.ts";
@@ -448,7 +448,7 @@ function faultOf(field: Field | "nonce", value: string): string | undefined {
       if (isAccessKeyText(value)) return undefined;
       return `it is not 1 to ${ACCESS_KEY_BYTES_MAX} printable ASCII characters`;
     case "lock":
-      return value === "" ? lockNameFault(value) : lockNameFault(lockNameOf(value));
+      return escapedNameFault(value);
     case "timeout":
       // However long: it means the longest time that a lock can have.
       return /^\d+$/.test(value) ? undefined : "it is not a number of ms";

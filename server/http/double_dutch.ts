@@ -6,7 +6,7 @@
  * @module
  */
 import { LIFE_MS_MAX, LIFE_MS_MIN } from "../../client/protocol/limits.ts";
-import { lockNameFault, lockNameOf, textOf } from "../../client/protocol/names.ts";
+import { escapedNameFault, lockNameOf, textOf } from "../../client/protocol/names.ts";
 import { shown } from "../../client/protocol/codec.ts";
 import { epochMsOf } from "../base/clock.ts";
 import { wantsFalse } from "../transport/port.ts";
@@ -224,9 +224,8 @@ class DutchLocks {
 
 /** Converts a `lockname`, which may be any text, to a lock name. Throws a {@link Refusal}. */
 function readDutchName(text: string): string {
-  const name = text === "" ? text : lockNameOf(text);
-  const fault = lockNameFault(name);
-  if (fault === undefined) return name;
+  const fault = escapedNameFault(text);
+  if (fault === undefined) return lockNameOf(text);
   throw badRequest(`Cannot read lockname ${shown(text)}: ${fault}`);
 }
 

@@ -420,7 +420,8 @@ export class HttpServer {
         }
         const peer = socket.remoteAddress ?? "";
         this.#options.connections.cameToWrongPort("http", { peer, speaks: "no TLS" });
-        const message = "Cannot read the request: this port speaks TLS, want https:// or wss://";
+        const message = "Cannot read the request: this port is for HTTP, not for TCP clients, " +
+          "and speaks TLS, want https:// or wss://";
         socket.end(wrongPortAnswer(first, message));
       });
     });

@@ -103,7 +103,8 @@ export class Port {
             return undefined;
           }
           connections.cameToWrongPort("tcp", { peer: hostname, speaks: "no TLS" });
-          return wrongPortAnswer(first, "Cannot read the request: this port speaks TLS, want distrilocks://");
+          const state = "this port is for TCP clients, not for HTTP, and speaks TLS";
+          return wrongPortAnswer(first, `Cannot read the request: ${state}, want distrilocks://`);
         };
         const tls = this.#context &&
           { secureContext: this.#context, scheduler: connections.scheduler, peer: hostname };

@@ -40,7 +40,7 @@ Deno.test({
       connect(`distrilocks://${place}`),
       /want the certificate of its authority \(--ca-file, ca\)$/,
     );
-    await rejects(connect(`distrilock://${place}`), /: this port speaks TLS, want distrilocks:\/\/$/);
+    await rejects(connect(`distrilock://${place}`), / and speaks TLS, want distrilocks:\/\/$/);
     await using plain = await startDaemon(`${directory.path}/plain`);
     const wrong = [["ws", plain.tcpPort], ["ws", daemon.httpPort], ["wss", plain.httpPort]];
     const hint = /is that its port for HTTP, and does it want ws:\/\/ or wss:/;
@@ -68,15 +68,19 @@ Deno.test({
     await using withTls = await startDaemon(`${directory.path}/tls`, flags, { log });
     await using plain = await startDaemon(`${directory.path}/plain`, [], { log });
     for (
-      const [port, scheme] of [[withTls.tcpPort, "distrilocks://"], [withTls.httpPort, "https://"]] as const
+      const [port, scheme, use] of [[withTls.tcpPort, "distrilocks://", "TCP clients, not for HTTP"], [
+        withTls.httpPort,
+        "https://",
+        "HTTP, not for TCP clients",
+      ]] as const
     ) {
       const response = await fetch(`http://127.0.0.1:${port}/livez`);
       equal(response.status, 400);
-      match(await response.text(), new RegExp(`: this port speaks TLS, want ${scheme}`));
+      match(await response.text(), new RegExp(`: this port is for ${use}, and speaks TLS, want ${scheme}`));
       const { id, error } = JSON.parse(await answerTo(port, `${JSON.stringify(HELLO)}\n`));
       deepEqual([id, error.code], [null, "BAD_REQUEST"]);
-      match(await answerTo(port, "\x4b\x7f\x03\x01"), /LockResponse.*this port speaks TLS/s, "in gob");
-      match(error.message, new RegExp(`: this port speaks TLS, want ${scheme}`));
+      match(await answerTo(port, "\x4b\x7f\x03\x01"), /LockResponse.*and speaks TLS/s, "in gob");
+      match(error.message, new RegExp(`: this port is for ${use}, and speaks TLS, want ${scheme}`));
     }
     for (const port of [plain.tcpPort, plain.httpPort]) {
       // The beginning of a record with a ClientHello is answered by a fatal alert: protocol_version.

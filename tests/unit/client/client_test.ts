@@ -431,6 +431,17 @@ Deno.test("What a client gives is not wrapped by frameworks that make state reac
   await client.close();
 });
 
+Deno.test("Lock.release tells of a loss with the caller in the stack", async () => {
+  const { client, server } = await openClient();
+  const acquiring = client.acquire("a");
+  await settle();
+  server.grant(server.take("acquire"));
+  const lock = await acquiring;
+  server.lose(lock, "broken");
+  const caller = () => lock.release();
+  await rejects(caller(), (error) => error instanceof LockLostError && / caller /.test(error.stack!));
+});
+
 for (const ending of ["assertHeld", "return", "abort", "abort in another realm"]) {
   Deno.test(`Client.request tells of a loss with the caller in the stack (${ending})`, async () => {
     const { client, server } = await openClient();
