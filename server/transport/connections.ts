@@ -900,7 +900,7 @@ function shareOf({ conversation }: Client): number {
  *   frames, not always the last: so a frame costs no change of the heap.
  * - ASKED [#expire]: silent for `askMs`, and asked; at its deadline it is disconnected.
  *
- * Only {@link Heartbeats} changes the fields.
+ * Only {@link Heartbeats} changes the fields, except for `hasWritten`.
  */
 export class Pulse implements Timed {
   dueMs = Infinity;
@@ -908,6 +908,8 @@ export class Pulse implements Timed {
   /** When its peer last sent a frame, in monotonic milliseconds. */
   heardMs = 0;
   asked = false;
+  /** Whether the transport has begun a write since the peer was asked: it cannot while that reads nothing. */
+  hasWritten = false;
 
   constructor(readonly connection: { readonly conversation: Conversation }) {}
 }
@@ -945,11 +947,14 @@ export class Heartbeats {
     const { conversation } = pulse.connection;
     const { heartbeatMs = 0, askMs = heartbeatMs } = conversation;
     // If this process itself was suspended, or holds the peer up, frames may wait unread: it is not dead.
-    const mayBeUnread = now - pulse.dueMs > heartbeatMs || conversation.backlog !== undefined;
+    // But answers that it does not read are a backlog of its own making.
+    const isHeldUp = conversation.backlog !== undefined && pulse.hasWritten;
+    const mayBeUnread = now - pulse.dueMs > heartbeatMs || isHeldUp;
     if (pulse.asked && !mayBeUnread) conversation.timeOut(SILENT_BEATS_MAX * heartbeatMs);
     else if (now - pulse.heardMs < askMs) this.#arm(pulse, pulse.heardMs + askMs);
     else {
       pulse.asked = true;
+      pulse.hasWritten = false;
       conversation.ping?.();
       this.#arm(pulse, now + SILENT_BEATS_MAX * heartbeatMs - askMs);
     }

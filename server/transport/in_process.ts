@@ -88,6 +88,7 @@ class InProcessConnection extends Connection implements Wire {
   }
 
   flush(): void {
+    this.pulse.hasWritten = true;
     const written = this.#written;
     this.#written = [];
     if (written.length > 0) {

@@ -311,6 +311,7 @@ class TcpConnection extends Connection implements Wire {
         this.#written = "";
         this.#waiting = 0;
         this.#writing = bytes.length;
+        this.pulse.hasWritten = true;
         this.#tellUnsent();
         for (let sent = 0; sent < bytes.length;) sent += await this.#socket.write(bytes.subarray(sent));
         this.#writing = 0;

@@ -187,6 +187,7 @@ class WebSocketConnection extends Connection implements Wire {
     const written = this.#written;
     this.#forgetWritten();
     this.#connections.commit();
+    this.pulse.hasWritten = true;
     // Joins all frames of a turn into one write.
     this.#socket.cork();
     if (this.#pong) this.#socket.write(frameBytes(OPCODE.pong, this.#pong));

@@ -30,12 +30,14 @@ const RESUME = {
 /** 256 bytes that take 512 in JSON. */
 const LONG_TEXT = '"'.repeat(256);
 
+type Ports = Pick<DaemonProcess, "tcpPort" | "httpPort">;
+
 /** A peer that says requests and reads nothing, over TCP or WebSocket. */
 interface DeafPeer extends Disposable {
   say(frames: readonly string[]): Promise<void>;
 }
 
-const DEAF_PEERS: Readonly<Record<string, (daemon: DaemonProcess) => Promise<DeafPeer>>> = {
+const DEAF_PEERS: Readonly<Record<string, (daemon: Ports) => Promise<DeafPeer>>> = {
   async tcp({ tcpPort }) {
     const socket = await Deno.connect({ port: tcpPort });
     return {
@@ -141,7 +143,7 @@ function startWithSmallHeap(directory: string): Promise<DaemonProcess> {
 }
 
 /** Sends a request, and resets its connection as soon as the daemon has read its head. */
-async function askAndLeave({ httpPort }: DaemonProcess, line: string, header: string): Promise<void> {
+async function askAndLeave({ httpPort }: Ports, line: string, header: string): Promise<void> {
   using socket = await Deno.connect({ port: httpPort });
   const head = [`${line} HTTP/1.1`, "Host: localhost", "Expect: 100-continue", header, "", ""];
   await writeAll(socket, ENCODER.encode(head.join("\r\n")));
@@ -589,6 +591,54 @@ for (const transport of TRANSPORTS) {
     for (const id of ids.slice(3)) equal((await peer.hear())?.id, id);
   });
 }
+
+for (const [transport, connectDeaf] of Object.entries(DEAF_PEERS)) {
+  Deno.test(`[P-17] a paused client loses its lock, though its unread answers hold it up (${transport})`, async () => {
+    const asked: string[] = [];
+    class BusyStore extends EtcdStore {
+      override who(...command: Parameters<EtcdStore["who"]>): void {
+        asked.push(command[0]);
+        super.who(...command);
+      }
+      override backlogOf(session: string): Promise<void> | undefined {
+        return asked[49] === session ? answered.promise : undefined;
+      }
+    }
+    const answered = Promise.withResolvers<void>();
+    await using daemon = await startOnEtcd({ Store: BusyStore, flags: ["--heartbeat=500ms"] });
+    using _atLast = { [Symbol.dispose]: answered.resolve };
+    await using _holders = await holdWithLongReasons(daemon, "busy", 80);
+    using peer = await connectDeaf(daemon);
+    const whos = Array.from({ length: 50 }, (_, index) => `{"id":${index + 3},"op":"who","name":"busy"}`);
+    await peer.say([HELLO, '{"id":2,"op":"acquire","name":"job"}', ...whos]);
+    await eventually("it is held up", () => asked.length === whos.length);
+    await using heir = await connect(daemon.url);
+    await heir.acquire("job", { wait: 10_000 });
+  });
+}
+
+Deno.test("[I-11] renewals over HTTP whose clients have left do not pile up in a slow store", async () => {
+  const begun: (() => void)[] = [];
+  let isSlow = true;
+  class SlowStore extends EtcdStore {
+    override renew(...command: Parameters<EtcdStore["renew"]>): void {
+      if (isSlow) begun.push(() => super.renew(...command));
+      else super.renew(...command);
+    }
+  }
+  await using daemon = await startOnEtcd({ Store: SlowStore });
+  const peer = new RestPeer(daemon);
+  const { lock, key } = await peer.acquire({ name: "a", ttl: 600_000 });
+  const renewal = `POST /v1/locks/${lock}/renew`;
+  for (let count = 0; count < 600; count++) await askAndLeave(daemon, renewal, `Distrilock-Key: ${key}`);
+  const patient = peer.ask(renewal, { headers: { "distrilock-key": key } });
+  equal((await peer.ask("GET /livez")).status, 200);
+  await peer.acquire({ name: "b" });
+  isSlow = false;
+  for (const renew of begun) renew();
+  equal((await patient).status, 200);
+  ok(begun.length >= 256 && begun.length < 300, `${begun.length} were begun`);
+});
 
 Deno.test("[P-90] idle detached sessions make room for those that come from another daemon", async () => {
   const etcd = new FakeEtcd();

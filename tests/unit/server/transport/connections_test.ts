@@ -318,6 +318,7 @@ class Peer implements Conversation {
 
   ping(): void {
     this.said.push("ping");
+    this.pulse.hasWritten = true;
   }
 
   timeOut(afterMs: number): void {
