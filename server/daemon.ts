@@ -145,12 +145,14 @@ export class Daemon {
     const throttled = throttledLog(log, resources.use(new Throttle()));
     const afterTurn = () => this.#afterTurn();
     const commit = () => store.commit?.();
+    const orphansMax = () =>
+      spareConnections(limits.connectionsMax) + Math.max(0, limits.connectionsMax - this.#connections.size);
     this.#connections = new Connections({
       clock,
       timers,
       log: throttled,
       limits,
-      orphans: resources.use(new Orphans(opened.libc, spareConnections(limits.connectionsMax), throttled)),
+      orphans: resources.use(new Orphans(opened.libc, orphansMax, throttled)),
       afterTurn,
       commit,
       onBroken,

@@ -175,7 +175,7 @@ export const RESERVED_DESCRIPTORS = 48;
 /**
  * Returns how many connections are accepted above a limit of connections. So health checks work, locks can be
  * renewed and released, and others are told why they are refused, when the daemon or an address is full.
- * As many closed ones may keep a descriptor, see `server/transport/orphans.ts`.
+ * As many closed ones may keep a descriptor even then, see `server/transport/orphans.ts`.
  */
 export function spareConnections(limit: number): number {
   return 16 + Math.floor(limit / 20);

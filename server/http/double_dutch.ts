@@ -176,7 +176,7 @@ class DutchLocks {
       const message = `Cannot release ${name}: nobody holds it with that key`;
       throw new Refusal({ code: "NOT_HELD", message });
     }
-    await this.#locks.release(lock);
+    await request.unlessLeft(this.#locks.release(lock));
     return "released";
   }
 

@@ -95,8 +95,8 @@ interface Entry extends HttpLock {
   wasGranted: boolean;
   /** Whether its grant stays for a repetition: it was answered, or a cancel would leave its names taken. */
   isForRepetition: boolean;
-  /** Whether a release is under way: others may have the lock before that is answered. */
-  isReleasing: boolean;
+  /** How many releases are under way: others may have the lock before they are answered. */
+  releases: number;
   hasEnded: boolean;
 }
 
@@ -229,7 +229,7 @@ export class HttpLocks {
   /** Releases a lock. Rejects with a {@link Refusal}. */
   async release(lock: HttpLock): Promise<void> {
     const entry = this.#find(lock.id);
-    if (entry) entry.isReleasing = true;
+    if (entry) entry.releases++;
     let isLeaving = true;
     try {
       await lock.session.ask("released", { op: "release", lock: lock.request });
@@ -238,7 +238,7 @@ export class HttpLocks {
       isLeaving = error instanceof Refusal && error.error.code === "STORE_UNAVAILABLE";
       throw error;
     } finally {
-      if (entry) entry.isReleasing = false;
+      if (entry) entry.releases--;
       if (entry && isLeaving) this.#forget(entry);
     }
   }
@@ -271,7 +271,7 @@ export class HttpLocks {
       throw badRequest("Cannot repeat the request: another one had that Idempotency-Key");
     }
     replay.living?.session.goOnAs(caller);
-    if (replay.living?.isReleasing === false) return replay.living;
+    if (replay.living?.releases === 0) return replay.living;
     const message = "Cannot repeat the request: the lock that came of it has ended";
     throw new Refusal({ code: "NOT_HELD", message });
   }
@@ -316,7 +316,7 @@ export class HttpLocks {
       askers: new Set<() => void>(),
       wasGranted: false,
       isForRepetition: false,
-      isReleasing: false,
+      releases: 0,
       hasEnded: false,
     };
     // Only those that go on after a restart are above the share.
@@ -551,6 +551,8 @@ export class HttpSession implements SessionListener {
   readonly #account: string;
   readonly #onLoss: (lock: number | "all") => void;
   readonly #asked = new Map<number, Asked>();
+  /** The id of the last command of each kind about each lock, while it is unanswered. */
+  readonly #lastOf = new Map<string, number>();
   /** Resolves to whether a session of a dead daemon was found. Rejects with a {@link Refusal}. */
   readonly continued: Promise<boolean> | undefined;
   /** The id of the last command. */
@@ -633,11 +635,18 @@ export class HttpSession implements SessionListener {
     read = (effect: EffectOf<T>) => effect as R,
   ): Promise<R> {
     if (!this.#session) throw this.ending ?? lockEnded();
+    const kind = "lock" in question ? `${question.op} ${question.lock}` : undefined;
+    // Where a connection would not be read [P-86]. Nothing else limits requests whose clients have left.
+    if (kind && this.#lastOf.has(kind) && this.#session.backlog) {
+      const state = "the last one is unanswered, and too many requests of this client wait for the store";
+      throw new Refusal({ code: "LIMIT", message: `Cannot ${question.op} again: ${state}` });
+    }
     const request = ++this.lastRequest;
+    if (kind) this.#lastOf.set(kind, request);
     const { promise, resolve, reject } = Promise.withResolvers<R>();
     this.#asked.set(request, { wanted, resolve: (effect) => resolve(read(effect as EffectOf<T>)), reject });
-    // The client may disconnect before the answer.
-    promise.catch(() => {});
+    const answered = () => kind && this.#lastOf.get(kind) === request && this.#lastOf.delete(kind);
+    promise.then(answered, answered);
     // Not what can wait: its cancel must not overtake it.
     const isVital = "lock" in question && question.op !== "convert";
     // Bound, so that it stays in the trace of its request.

@@ -90,6 +90,24 @@ export class HttpRequest {
     this.onUnsent?.();
   }
 
+  /**
+   * Waits for work of the store, but rejects with a {@link Refusal} when the client leaves. The work goes on
+   * then, and must not refer to this request: that may have 80 KB, and counts for no limit any more.
+   */
+  unlessLeft<T>(work: Promise<T>): Promise<T> {
+    let waiter: PromiseWithResolvers<T> | undefined = Promise.withResolvers<T>();
+    const { promise } = waiter;
+    work.then((result) => waiter?.resolve(result), (error) => waiter?.reject(error));
+    const leave = () => {
+      waiter?.reject(new Refusal({ code: "CANCELLED", message: "Stopped waiting: the client has left" }));
+      // The stack of the error refers to the request.
+      waiter = undefined;
+    };
+    if (this.signal.aborted) leave();
+    this.signal.addEventListener("abort", leave);
+    return promise;
+  }
+
   /** Returns the parameters of the query: each may occur once, and `numbers` are converted. */
   queryFields(...numbers: readonly string[]): Fields {
     const fields: Record<string, unknown> = {};

@@ -194,35 +194,37 @@ function lockRoutes(parts: HttpParts, locks: HttpLocks): Routes {
     "GET /v1/locks/:lock": async (request) => json(describe(await find(request))),
     "DELETE /v1/locks/:lock": async (request) => {
       const lock = await find(request);
-      await locks.release(lock);
+      await request.unlessLeft(locks.release(lock));
       return json({ lock: lock.id });
     },
     "POST /v1/locks/:lock/done": async (request) => {
       const lock = await find(request);
       readRest("verify", await request.bodyFields(limits), { lock: lock.request });
-      await lock.session.ask("value-set", { op: "set", lock: lock.request, done: true });
-      await locks.release(lock);
+      const marked = lock.session.ask("value-set", { op: "set", lock: lock.request, done: true });
+      await request.unlessLeft(marked.then(() => locks.release(lock)));
       return json({ lock: lock.id });
     },
     "POST /v1/locks/:lock/renew": async (request) => {
       const lock = await find(request);
       const command = readRest("renew", await request.bodyFields(limits), { lock: lock.request });
-      const { expires, ttlMs } = await lock.session.ask("renewed", command);
-      lock.ttlMs = ttlMs;
+      const { expires, ttlMs } = await request.unlessLeft(lock.session.ask("renewed", command, (renewed) => {
+        lock.ttlMs = renewed.ttlMs;
+        return renewed;
+      }));
       return json({ lock: lock.id, ttl: ttlMs, expires, expiresIn: locks.expiresInMs(lock, expires) });
     },
     "POST /v1/locks/:lock/convert": (request) => convert(request, parts, locks),
     "POST /v1/locks/:lock/verify": async (request) => {
       const { id, session, request: lock } = await find(request);
       const command = readRest("verify", await request.bodyFields(limits), { lock });
-      const { token } = await session.ask("verified", command);
+      const { token } = await request.unlessLeft(session.ask("verified", command));
       return json({ lock: id, token });
     },
     "PUT /v1/locks/:lock/value": async (request) => {
       const lock = await find(request);
       const command = readRest("set", await request.bodyFields(limits), { lock: lock.request });
-      await lock.session.ask("value-set", command);
-      lock.value = { text: command.value ?? "", valid: true };
+      const remember = () => lock.value = { text: command.value ?? "", valid: true };
+      await request.unlessLeft(lock.session.ask("value-set", command, remember));
       return json({ lock: lock.id });
     },
   };
@@ -295,7 +297,7 @@ async function convert(
   if (request.signal.aborted) withdraw();
   request.signal.addEventListener("abort", withdraw);
   try {
-    const { mode, token } = await converted;
+    const { mode, token } = await request.unlessLeft(converted);
     return json({ lock: id, mode, token });
   } finally {
     request.signal.removeEventListener("abort", withdraw);

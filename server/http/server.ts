@@ -8,6 +8,7 @@
  *
  * @module
  */
+import { AsyncLocalStorage } from "node:async_hooks";
 import { Buffer } from "node:buffer";
 import { createServer, type IncomingMessage, type Server, ServerResponse } from "node:http";
 import { createServer as createTlsServer } from "node:https";
@@ -58,13 +59,15 @@ const PARSED_BYTES_MAX = 4_096;
 const BEGINNING_BYTES = 128;
 /** Headers of a request, at most: each takes longer than the one before it, 1,000 take 4 ms. */
 const HEADERS_MAX = 100;
-/**
- * Requests that wait for their turn although their clients have left, at most: each may have 80 KB. When as
- * many of one share wait for the store, the next ones of that share wait for them.
- */
+/** Requests that wait for their turn although their clients have left, at most: each may have 80 KB. */
 const ABANDONED_MAX = 256;
 const HEAD_END = Buffer.from("\r\n\r\n");
 const NOTHING = Buffer.alloc(0);
+/**
+ * Runs work outside the asynchronous context of a request. Each promise that waits in that context keeps the
+ * request in memory, with its body and socket (seen with 2.9.6).
+ */
+const outsideRequest = AsyncLocalStorage.snapshot();
 
 /** The dialect for each WebSocket path. */
 const WEB_SOCKETS: ReadonlyMap<string, "native" | "legacy"> = new Map([
@@ -73,7 +76,6 @@ const WEB_SOCKETS: ReadonlyMap<string, "native" | "legacy"> = new Map([
 ]);
 /** Answered even when there are too many connections, like `UNLOCK`. */
 const VITAL_PATHS = /^\/(?:livez$|readyz$|metrics$|releaselock$|releaseLock\/|v1\/locks\/)/;
-const HEALTH_PATHS = /^\/(?:livez|readyz|metrics)$/;
 
 export interface HttpServerOptions {
   readonly hostname: string;
@@ -102,8 +104,6 @@ export class HttpServer {
   /** The connection of a socket, or of the TLS stream on it. Two may have one remote address and port. */
   readonly #bySocket = new WeakMap<Socket, Connection>();
   readonly #abandoned = new Shares("abandoned requests", ABANDONED_MAX);
-  /** By share: how many requests are unfinished although their clients have left, and who waits for them. */
-  readonly #unfinished = new Map<string, { count: number; readonly behind: Set<() => void> }>();
 
   /** Throws for invalid credentials. It accepts connections from {@link listen} on. */
   constructor(options: HttpServerOptions) {
@@ -144,7 +144,7 @@ export class HttpServer {
       if (!isFramedSurely(incoming)) [connection.last, outgoing.shouldKeepAlive] = [incoming, false];
       if (connection.requests.length === 0) connection.cutIn(Infinity);
       connection.response = outgoing;
-      connection.answered = this.#answer(connection, incoming, outgoing);
+      connection.answered = outsideRequest(() => this.#answer(connection, incoming, outgoing));
     });
     // An unknown `Expect` may be ignored (RFC 9110 section 10.1.1).
     this.#server.on(
@@ -282,51 +282,11 @@ export class HttpServer {
         if (!connection.isRefused) return work();
         throw new Refusal({ code: "CANCELLED", message: "Cannot answer: the connection was refused" });
       });
-    const route = () => request.inShare(() => this.#route(request, connection));
-    const answer = await this.#behindAbandoned(request, account, route).catch((error) => {
+    const answer = await request.inShare(() => this.#route(request, connection)).catch((error) => {
       if (!(error instanceof Refusal)) throw error;
       return problemAnswer(error.error);
     });
     return await this.#afterPause(errorAsFalse(request.path, answer));
-  }
-
-  /**
-   * Calls `route` when few abandoned requests of the same share are unfinished: a slow store keeps them, and
-   * they count for no limit of connections. Rejects with a {@link Refusal} when the client leaves before.
-   */
-  async #behindAbandoned(
-    { path, signal }: HttpRequest,
-    account: string,
-    route: () => Promise<Answer>,
-  ): Promise<Answer> {
-    if (HEALTH_PATHS.test(path)) return await route();
-    const share = `${hasVitalShare(path)} ${account}`;
-    const earlier = this.#unfinished.get(share);
-    if (earlier && earlier.count >= ABANDONED_MAX) {
-      const { promise, resolve } = Promise.withResolvers<void>();
-      earlier.behind.add(resolve);
-      signal.addEventListener("abort", () => resolve());
-      await promise;
-      earlier.behind.delete(resolve);
-      if (signal.aborted) throw clientLeft();
-    }
-    const count = () => this.#countUnfinished(share, 1);
-    signal.addEventListener("abort", count);
-    try {
-      return await route();
-    } finally {
-      signal.removeEventListener("abort", count);
-      if (signal.aborted) this.#countUnfinished(share, -1);
-    }
-  }
-
-  #countUnfinished(share: string, change: 1 | -1): void {
-    const unfinished = this.#unfinished.getOrInsertComputed(share, () => ({ count: 0, behind: new Set() }));
-    unfinished.count += change;
-    if (unfinished.count >= ABANDONED_MAX) return;
-    for (const goOn of unfinished.behind) goOn();
-    unfinished.behind.clear();
-    if (unfinished.count === 0) this.#unfinished.delete(share);
   }
 
   /**
@@ -337,12 +297,15 @@ export class HttpServer {
   async #workFor<T>(request: HttpRequest, account: string, work: () => T | Promise<T>): Promise<T> {
     const { method, path, signal } = request;
     const { scheduler } = this.#options.connections;
-    const isVital = hasVitalShare(path);
+    // A conversion waits among the other work in any case.
+    const isVital = VITAL_PATHS.test(path) && !/^\/metrics$|\/convert$/.test(path);
     const share = httpShare(account, { isVital });
     let result: Promise<T> | undefined;
     await scheduler.run(share, () => result = Promise.try(work), { signal });
     if (result) return await result;
-    if ((!isVital && method !== "UNLOCK") || this.#abandoned.refusal(account)) throw clientLeft();
+    if ((!isVital && method !== "UNLOCK") || this.#abandoned.refusal(account)) {
+      throw new Refusal({ code: "CANCELLED", message: "Cannot answer: the client has left" });
+    }
     this.#abandoned.add(account, 1);
     await scheduler.run(share, () => result = Promise.try(work));
     this.#abandoned.add(account, -1);
@@ -697,15 +660,6 @@ function readRequest(
     const message = "Cannot read the request: its address or a header is not valid";
     return problemAnswer({ code: "BAD_REQUEST", message });
   }
-}
-
-/** A conversion waits among the other work in any case. */
-function hasVitalShare(path: string): boolean {
-  return VITAL_PATHS.test(path) && !/^\/metrics$|\/convert$/.test(path);
-}
-
-function clientLeft(): Refusal {
-  return new Refusal({ code: "CANCELLED", message: "Cannot answer: the client has left" });
 }
 
 function notUpgraded(): Answer {

@@ -63,7 +63,7 @@ export function terraformRoutes(parts: HttpParts, locks: HttpLocks): Routes {
       const name = nameOf(request);
       const key = replayKeyOf(name, String(ID));
       const own = locks.repeated(caller, key) ?? await locks.foundBy({ caller, signal: request.signal }, key);
-      if (own) await locks.release(own);
+      if (own) await request.unlessLeft(locks.release(own));
       else if (ID !== undefined && locks.hasEnded(caller, key)) {
         throw new Refusal({ code: "NOT_HELD", message: `Cannot unlock ${name}: its lock has ended` });
       } else await forceUnlock(parts, { caller, name, id: ID });

@@ -45,7 +45,7 @@ interface Orphan {
 
 export class Orphans implements Disposable {
   readonly #calls: SocketCalls;
-  readonly #most: number;
+  readonly #most: () => number;
   readonly #log: Log;
   readonly #kept = new Set<Orphan>();
   /** The same by address, the oldest first. */
@@ -53,8 +53,8 @@ export class Orphans implements Disposable {
   #timer: ReturnType<typeof setTimeout> | undefined;
   #isDisposed = false;
 
-  /** Keeps `most` at a time, each with a descriptor. */
-  constructor(calls: SocketCalls, most: number, log: Log) {
+  /** Keeps `most()` at a time, each with a descriptor. That may become less with each new connection. */
+  constructor(calls: SocketCalls, most: () => number, log: Log) {
     this.#calls = calls;
     this.#most = most;
     this.#log = log;
@@ -62,6 +62,7 @@ export class Orphans implements Disposable {
 
   /** Takes over an accepted connection when it is closed. The runtime has no public way to its descriptor. */
   followConn(connection: Deno.TcpConn, patienceMs: number): void {
+    this.#makeRoom();
     const key = Object.getOwnPropertySymbols(connection).find((key) =>
       key.description === "Deno.internal.fd"
     );
@@ -77,6 +78,7 @@ export class Orphans implements Disposable {
 
   /** The same for a socket of `node:net`. */
   followSocket(socket: Socket & { _handle?: { fdForIpc?(): number } | null }, patienceMs: number): void {
+    this.#makeRoom();
     const { _destroy: destroy, remoteAddress = "" } = socket;
     socket._destroy = (error, done) => {
       const copy = this.#isDisposed ? -1 : socket._handle?.fdForIpc?.() ?? -1;
@@ -105,14 +107,16 @@ export class Orphans implements Disposable {
     this.#kept.add(orphan);
     this.#byPeer.getOrInsertComputed(peer, () => new Set()).add(orphan);
     this.#timer ??= setTimeout(() => this.#check(), CHECK_MS);
-    if (this.#kept.size > this.#most) this.#makeRoom();
+    this.#makeRoom();
   }
 
-  /** Ends one of the oldest of the address that has most: if possible one that was read meanwhile. */
+  /** Ends the oldest of the address that has most: if possible those that were read meanwhile. */
   #makeRoom(): void {
-    const most = this.#byPeer.values().reduce((one, other) => other.size > one.size ? other : one);
-    const oldest = [...most.values().take(CANDIDATES_MAX)];
-    this.#end(oldest.find(({ fd }) => this.#isSmall(fd)) ?? oldest[0]!);
+    while (this.#kept.size > this.#most()) {
+      const most = this.#byPeer.values().reduce((one, other) => other.size > one.size ? other : one);
+      const oldest = [...most.values().take(CANDIDATES_MAX)];
+      this.#end(oldest.find(({ fd }) => this.#isSmall(fd)) ?? oldest[0]!);
+    }
   }
 
   #check(): void {

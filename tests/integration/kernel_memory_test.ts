@@ -1,5 +1,5 @@
 // What the kernel keeps for the sockets of a daemon: it counts for the memory of its container.
-import { deepEqual, equal, ok } from "node:assert/strict";
+import { equal, ok } from "node:assert/strict";
 import { connect } from "../../client/mod.ts";
 import { hasOpenssl, startTlsDaemon } from "../support/certificates.ts";
 import { type DaemonProcess, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
@@ -8,7 +8,7 @@ import { eventually } from "../support/eventually.ts";
 import { runTool } from "../support/tools.ts";
 
 /**
- * Asks for a long answer and the end of the connection: once, then 25 times from another address. It reads
+ * Asks for a long answer and the end of the connection: once, then 40 times from another address. It reads
  * only afterwards. In Python, since Deno cannot give a socket a small window.
  */
 const LATE_READERS = String.raw`
@@ -37,20 +37,23 @@ def ask(address):
 def is_reset(peer):
     return peer.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0] == 7
 
-first, others = ask("127.0.0.2"), [ask("127.0.0.3") for _ in range(25)]
+first, others = ask("127.0.0.2"), [ask("127.0.0.3") for _ in range(40)]
 end = time.monotonic() + 10
-while sum(map(is_reset, others)) < 8 and time.monotonic() < end: time.sleep(0.01)
+while sum(map(is_reset, others)) < int(sys.argv[4]) and time.monotonic() < end: time.sleep(0.01)
 print(json.dumps({"holders": first.makefile("rb").read().count(b'"reason"'), "reset": sum(map(is_reset, others))}))
 `;
 
-for (const transport of ["tcp", "websocket", "http"]) {
+// Of the 41, there is room for `most` and the spare ones: 16 of 10, 21 of 100.
+const ROOMS = [["tcp", 10, 15], ["websocket", 10, 15], ["http", 10, 15], ["http", 100, 0]] as const;
+
+for (const [transport, most, tooMany] of ROOMS) {
   for (const isTls of [false, true]) {
-    Deno.test(`[P-60] few closed connections keep unread answers (${transport}${isTls ? ", TLS" : ""})`, {
+    const how = `${transport}${isTls ? ", TLS" : ""}, ${most} connections`;
+    Deno.test(`[P-60] closed connections keep unread answers only while there is room (${how})`, {
       ignore: isTls && !hasOpenssl(),
     }, async () => {
       using directory = temporaryDirectory();
-      // That makes 18 spare ones, for 26.
-      const flags = ["--connections-max=40"];
+      const flags = [`--connections-max=${most}`];
       await using daemon: DaemonProcess & { ca?: string } = isTls
         ? await startTlsDaemon(flags)
         : await startDaemonProcess(directory.path, flags);
@@ -59,10 +62,20 @@ for (const transport of ["tcp", "websocket", "http"]) {
       await Promise.all(Array.from({ length: 100 }, hold));
       const before = openSockets(daemon.pid);
       const port = transport === "tcp" ? daemon.tcpPort : daemon.httpPort;
-      const run = await runTool("python3", ["-c", LATE_READERS, transport, `${port}`, `${isTls}`]);
+      const run = await runTool("python3", [
+        "-c",
+        LATE_READERS,
+        transport,
+        `${port}`,
+        `${isTls}`,
+        `${tooMany}`,
+      ]);
       if (!run) return;
       equal(run.code, 0, run.text);
-      deepEqual(JSON.parse(run.text), { holders: 100, reset: 8 });
+      const { holders, reset } = JSON.parse(run.text);
+      equal(holders, 100);
+      if (tooMany === 0) return equal(reset, 0);
+      ok(reset >= tooMany, `${reset} were reset`);
       const line = await eventually(
         "a warning",
         () => daemon.log.find((l) => l.event === "connection.reset"),

@@ -617,7 +617,7 @@ for (const [transport, connectDeaf] of Object.entries(DEAF_PEERS)) {
   });
 }
 
-Deno.test("[I-11] renewals over HTTP whose clients have left do not pile up in a slow store", async () => {
+Deno.test("[I-11] [H-23] renewals whose clients have left do not pile up, and hold up no other lock", async () => {
   const begun: (() => void)[] = [];
   let isSlow = true;
   class SlowStore extends EtcdStore {
@@ -625,19 +625,56 @@ Deno.test("[I-11] renewals over HTTP whose clients have left do not pile up in a
       if (isSlow) begun.push(() => super.renew(...command));
       else super.renew(...command);
     }
+    override backlogOf(): Promise<void> | undefined {
+      return begun.length >= 300 ? Promise.resolve() : undefined;
+    }
   }
   await using daemon = await startOnEtcd({ Store: SlowStore });
   const peer = new RestPeer(daemon);
-  const { lock, key } = await peer.acquire({ name: "a", ttl: 600_000 });
-  const renewal = `POST /v1/locks/${lock}/renew`;
-  for (let count = 0; count < 600; count++) await askAndLeave(daemon, renewal, `Distrilock-Key: ${key}`);
-  const patient = peer.ask(renewal, { headers: { "distrilock-key": key } });
-  equal((await peer.ask("GET /livez")).status, 200);
-  await peer.acquire({ name: "b" });
+  const [a, b] = [await peer.acquire({ name: "a" }), await peer.acquire({ name: "b" })];
+  const renew = async ({ lock, key }: typeof a) =>
+    (await peer.ask(`POST /v1/locks/${lock}/renew`, { headers: { "distrilock-key": key } })).status;
+  while (begun.length < 300) {
+    await askAndLeave(daemon, `POST /v1/locks/${a.lock}/renew`, `Distrilock-Key: ${a.key}`);
+  }
   isSlow = false;
-  for (const renew of begun) renew();
-  equal((await patient).status, 200);
-  ok(begun.length >= 256 && begun.length < 300, `${begun.length} were begun`);
+  deepEqual([await renew(a), await renew(b)], [429, 200]);
+  for (const goOn of begun) goOn();
+  await eventually("it is renewed again", async () => await renew(a) === 200);
+});
+
+Deno.test("[I-11] a slow store keeps no HTTP request whose client has left", async () => {
+  const program = `
+    import { EtcdStore } from "${import.meta.resolve("../../server/store/etcd/etcd_store.ts")}";
+    import { startOnEtcd } from "${import.meta.resolve("../support/daemon.ts")}";
+    import { eventually } from "${import.meta.resolve("../support/eventually.ts")}";
+    import { RestPeer } from "${import.meta.resolve("../support/rest_peer.ts")}";
+    let leave;
+    class Store extends EtcdStore {}
+    for (const op of ["renew", "verify", "setValue", "convert", "release"]) Store.prototype[op] = () => leave();
+    const daemon = await startOnEtcd({ Store });
+    const { lock, key } = await new RestPeer(daemon).acquire({ name: "a", ttl: 600_000 });
+    const used = () => (gc(), Deno.memoryUsage().heapUsed + Deno.memoryUsage().external);
+    const routes = [
+      ["POST", "/renew"], ["POST", "/verify"], ["POST", "/done"], ["DELETE", ""],
+      ["PUT", "/value", { value: "v" }], ["POST", "/convert", { mode: "PR" }],
+    ];
+    for (const [method, path, fields = {}] of routes) {
+      const before = used();
+      for (let count = 0; count < 100; count++) {
+        using socket = await Deno.connect({ port: daemon.httpPort });
+        const begun = new Promise((resolve) => leave = resolve);
+        await socket.writable.getWriter().write(new TextEncoder().encode([
+          method + " /v1/locks/" + lock + path + " HTTP/1.1", "Host: localhost", "Distrilock-Key: " + key,
+          "Content-Type: application/json", "Content-Length: 60000", "", JSON.stringify(fields).padEnd(60_000),
+        ].join("\\r\\n")));
+        await begun;
+      }
+      await eventually("6 MB of bodies are freed: " + method + path, () => used() - before < 3e6);
+    }
+    Deno.exit();`;
+  const run = await runTool(Deno.execPath(), ["eval", "--quiet", "--v8-flags=--expose-gc", program]);
+  deepEqual(run, { code: 0, text: "" });
 });
 
 Deno.test("[P-90] idle detached sessions make room for those that come from another daemon", async () => {
