@@ -149,8 +149,8 @@ export class HttpLocks {
     signal.addEventListener("abort", leave);
     try {
       if (waits) await woken;
-      // It goes on for others.
-      if (!entry.hasEnded && entry.session.awaits(entry.request)) {
+      // It goes on for others, or until the store has cancelled it.
+      if ((signal.aborted || !entry.hasEnded) && entry.session.awaits(entry.request)) {
         throw new Refusal({ code: "CANCELLED", message: "Stopped waiting: the client has left" });
       }
       await entry.granted;
@@ -732,6 +732,7 @@ export async function askOnce<T extends AnswerType, R = EffectOf<T>>(
   const session = new HttpSession(parts, client);
   // A command that still waits for its turn is then left out.
   client.signal?.addEventListener("abort", () => session.end());
+  if (client.signal?.aborted) session.end();
   try {
     return await session.ask(...asked);
   } finally {

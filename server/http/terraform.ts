@@ -66,7 +66,7 @@ export function terraformRoutes(parts: HttpParts, locks: HttpLocks): Routes {
       if (own) await request.unlessLeft(locks.release(own));
       else if (ID !== undefined && locks.hasEnded(caller, key)) {
         throw new Refusal({ code: "NOT_HELD", message: `Cannot unlock ${name}: its lock has ended` });
-      } else await forceUnlock(parts, { caller, name, id: ID });
+      } else await forceUnlock(parts, { caller, name, id: ID, signal: request.signal });
       return json({});
     },
   };
@@ -78,9 +78,14 @@ export function terraformRoutes(parts: HttpParts, locks: HttpLocks): Routes {
  */
 async function forceUnlock(
   parts: HttpParts,
-  { caller, name, id }: { readonly caller: Access; readonly name: string; readonly id: string | undefined },
+  { caller, name, id, signal }: {
+    readonly signal: AbortSignal;
+    readonly caller: Access;
+    readonly name: string;
+    readonly id: string | undefined;
+  },
 ): Promise<void> {
-  const client = { caller, profile: { name: "force-unlock" } };
+  const client = { caller, signal, profile: { name: "force-unlock" } };
   const { state, outsideHolder } = await askOnce(parts, client, "described", { op: "who", name });
   // Maybe of a daemon that has ended.
   const holders = outsideHolder ? [...state.held, outsideHolder] : state.held;

@@ -10,8 +10,11 @@ import type { Log } from "../base/log.ts";
 
 /** An orphan with no more than this is left to the kernel, in bytes: about what the socket itself takes. */
 const SMALL_BYTES = 4_096;
-/** For how long, if its peer acknowledges nothing, in milliseconds. */
-const SMALL_MS = 10_000;
+/**
+ * Beyond so many small ones of an address between two checks, the kernel waits only so many milliseconds for
+ * an acknowledgement. Not for all: a grant would be lost in a short outage of the network.
+ */
+const FLOOD = { count: 50, deafMs: 10_000 };
 /** Interval for checking what the peers have read, in milliseconds. */
 const CHECK_MS = 250;
 /** How many are checked to make room: thousands of connections may be closed in one turn. */
@@ -50,6 +53,8 @@ export class Orphans implements Disposable {
   readonly #kept = new Set<Orphan>();
   /** The same by address, the oldest first. */
   readonly #byPeer = new Map<string, Set<Orphan>>();
+  /** How many small ones each address has left since the last check. */
+  readonly #small = new Map<string, number>();
   #timer: ReturnType<typeof setTimeout> | undefined;
   #isDisposed = false;
 
@@ -100,13 +105,13 @@ export class Orphans implements Disposable {
 
   #take(closing: number, peer: string, patienceMs: number): void {
     if (this.#isDisposed) return;
-    if (this.#isSmall(closing)) return this.#calls.giveUpAfter(closing, SMALL_MS);
+    this.#timer ??= setTimeout(() => this.#check(), CHECK_MS);
+    if (this.#isSmall(closing)) return this.#leave(closing, peer);
     const fd = this.#calls.keepSocket(closing);
     if (fd < 0) return;
     const orphan = { fd, peer, patienceMs };
     this.#kept.add(orphan);
     this.#byPeer.getOrInsertComputed(peer, () => new Set()).add(orphan);
-    this.#timer ??= setTimeout(() => this.#check(), CHECK_MS);
     this.#makeRoom();
   }
 
@@ -124,6 +129,7 @@ export class Orphans implements Disposable {
       const { fd, patienceMs } = orphan;
       if (this.#isSmall(fd) || this.#calls.sentAgoMs(fd) > patienceMs) this.#end(orphan);
     }
+    this.#small.clear();
     this.#timer = this.#kept.size > 0 ? setTimeout(() => this.#check(), CHECK_MS) : undefined;
   }
 
@@ -133,12 +139,19 @@ export class Orphans implements Disposable {
     const ofPeer = this.#byPeer.get(peer)!;
     ofPeer.delete(orphan);
     if (ofPeer.size === 0) this.#byPeer.delete(peer);
-    if (this.#isSmall(fd)) this.#calls.giveUpAfter(fd, SMALL_MS);
+    if (this.#isSmall(fd)) this.#leave(fd, peer);
     else {
       this.#calls.resetAtClose(fd);
       this.#log.warn("connection.reset", { peer });
     }
     this.#calls.close(fd);
+  }
+
+  /** Leaves a small one to the kernel. */
+  #leave(fd: number, peer: string): void {
+    const count = (this.#small.get(peer) ?? 0) + 1;
+    this.#small.set(peer, count);
+    if (count > FLOOD.count) this.#calls.giveUpAfter(fd, FLOOD.deafMs);
   }
 
   #isSmall(fd: number): boolean {

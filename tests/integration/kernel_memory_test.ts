@@ -1,6 +1,9 @@
 // What the kernel keeps for the sockets of a daemon: it counts for the memory of its container.
 import { equal, ok } from "node:assert/strict";
 import { connect } from "../../client/mod.ts";
+import { Libc } from "../../ffi/libc.ts";
+import { SILENT_LOG } from "../../server/base/log.ts";
+import { Orphans } from "../../server/transport/orphans.ts";
 import { hasOpenssl, startTlsDaemon } from "../support/certificates.ts";
 import { type DaemonProcess, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { openSockets, socketsBackTo } from "../support/descriptors.ts";
@@ -85,6 +88,24 @@ for (const [transport, most, tooMany] of ROOMS) {
     });
   }
 }
+
+Deno.test("[P-60] only the short last answers of an address that floods are given up early", async () => {
+  using libc = Libc.open();
+  let hurried = 0;
+  libc.giveUpAfter = () => hurried++;
+  using orphans = new Orphans(libc, () => 16, SILENT_LOG);
+  using listener = Deno.listen({ hostname: "127.0.0.1", port: 0 });
+  const accepted = [];
+  while (accepted.length < 60) {
+    using _peer = await Deno.connect({ port: listener.addr.port });
+    accepted.push(await listener.accept());
+  }
+  for (const connection of accepted) {
+    orphans.followConn(connection, 5_000);
+    connection.close();
+  }
+  equal(hurried, 10);
+});
 
 Deno.test("[P-60] a peer cannot make the kernel's buffers of its connection grow", async () => {
   using directory = temporaryDirectory();

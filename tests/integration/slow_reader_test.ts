@@ -651,13 +651,17 @@ Deno.test("[I-11] a slow store keeps no HTTP request whose client has left", asy
     import { RestPeer } from "${import.meta.resolve("../support/rest_peer.ts")}";
     let leave;
     class Store extends EtcdStore {}
-    for (const op of ["renew", "verify", "setValue", "convert", "release"]) Store.prototype[op] = () => leave();
     const daemon = await startOnEtcd({ Store });
-    const { lock, key } = await new RestPeer(daemon).acquire({ name: "a", ttl: 600_000 });
+    const { lock, key, session } = await new RestPeer(daemon).acquire({ name: "a", ttl: 600_000 });
+    for (const op of ["renew", "verify", "setValue", "convert", "release", "acquire", "who"]) {
+      Store.prototype[op] = () => leave();
+    }
+    const at = "/v1/locks/" + lock;
     const used = () => (gc(), Deno.memoryUsage().heapUsed + Deno.memoryUsage().external);
     const routes = [
-      ["POST", "/renew"], ["POST", "/verify"], ["POST", "/done"], ["DELETE", ""],
-      ["PUT", "/value", { value: "v" }], ["POST", "/convert", { mode: "PR" }],
+      ["POST", at + "/renew"], ["POST", at + "/verify"], ["POST", at + "/done"], ["DELETE", at],
+      ["PUT", at + "/value", { value: "v" }], ["POST", at + "/convert", { mode: "PR" }],
+      ["POST", "/v1/locks", { name: "b", session }], ["UNLOCK", "/terraform/c"],
     ];
     for (const [method, path, fields = {}] of routes) {
       const before = used();
@@ -665,7 +669,7 @@ Deno.test("[I-11] a slow store keeps no HTTP request whose client has left", asy
         using socket = await Deno.connect({ port: daemon.httpPort });
         const begun = new Promise((resolve) => leave = resolve);
         await socket.writable.getWriter().write(new TextEncoder().encode([
-          method + " /v1/locks/" + lock + path + " HTTP/1.1", "Host: localhost", "Distrilock-Key: " + key,
+          method + " " + path + " HTTP/1.1", "Host: localhost", "Distrilock-Key: " + key,
           "Content-Type: application/json", "Content-Length: 60000", "", JSON.stringify(fields).padEnd(60_000),
         ].join("\\r\\n")));
         await begun;
