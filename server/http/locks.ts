@@ -646,6 +646,7 @@ export class HttpSession implements SessionListener {
     const { promise, resolve, reject } = Promise.withResolvers<R>();
     this.#asked.set(request, { wanted, resolve: (effect) => resolve(read(effect as EffectOf<T>)), reject });
     const answered = () => kind && this.#lastOf.get(kind) === request && this.#lastOf.delete(kind);
+    // This also handles a refusal whose client has left.
     promise.then(answered, answered);
     // Not what can wait: its cancel must not overtake it.
     const isVital = "lock" in question && question.op !== "convert";
