@@ -17,6 +17,8 @@ const SMALL_BYTES = 4_096;
 const FLOOD = { count: 50, deafMs: 10_000 };
 /** Interval for checking what the peers have read, in milliseconds. */
 const CHECK_MS = 250;
+/** How many are checked at a time, in rotation: to end one takes about 30 microseconds. */
+const CHECKED_MAX = 400;
 /** How many are checked to make room: thousands of connections may be closed in one turn. */
 const CANDIDATES_MAX = 16;
 
@@ -125,9 +127,11 @@ export class Orphans implements Disposable {
   }
 
   #check(): void {
-    for (const orphan of this.#kept) {
+    for (const orphan of [...this.#kept.values().take(CHECKED_MAX)]) {
       const { fd, patienceMs } = orphan;
+      this.#kept.delete(orphan);
       if (this.#isSmall(fd) || this.#calls.sentAgoMs(fd) > patienceMs) this.#end(orphan);
+      else this.#kept.add(orphan);
     }
     this.#small.clear();
     this.#timer = this.#kept.size > 0 ? setTimeout(() => this.#check(), CHECK_MS) : undefined;

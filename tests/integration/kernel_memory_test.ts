@@ -107,6 +107,30 @@ Deno.test("[P-60] only the short last answers of an address that floods are give
   equal(hurried, 10);
 });
 
+Deno.test("[P-60] closed connections are checked some hundreds at a time, and each has its turn", async () => {
+  using libc = Libc.open();
+  using orphans = new Orphans(libc, () => 1_000, SILENT_LOG);
+  using listener = Deno.listen({ hostname: "127.0.0.1", port: 0 });
+  const checked = new Set<number>();
+  let [inTurn, most] = [0, 0];
+  // All peers read, but slowly.
+  libc.socketBytes = () => 100_000;
+  libc.sentAgoMs = (fd) => {
+    checked.add(fd);
+    most = Math.max(most, ++inTurn);
+    queueMicrotask(() => inTurn = 0);
+    return 0;
+  };
+  for (let count = 0; count < 500; count++) {
+    using _peer = await Deno.connect({ port: listener.addr.port });
+    const connection = await listener.accept();
+    orphans.followConn(connection, 5_000);
+    connection.close();
+  }
+  await eventually("all were checked", () => checked.size === 500);
+  equal(most, 400);
+});
+
 Deno.test("[P-60] a peer cannot make the kernel's buffers of its connection grow", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);

@@ -653,6 +653,8 @@ Deno.test("[I-11] a slow store keeps no HTTP request whose client has left", asy
     class Store extends EtcdStore {}
     const daemon = await startOnEtcd({ Store });
     const { lock, key, session } = await new RestPeer(daemon).acquire({ name: "a", ttl: 600_000 });
+    const { status } = await new RestPeer(daemon).ask("LOCK /terraform/own", { body: { ID: "x" } });
+    if (status !== 200) throw new Error("Cannot lock: " + status);
     for (const op of ["renew", "verify", "setValue", "convert", "release", "acquire", "who"]) {
       Store.prototype[op] = () => leave();
     }
@@ -662,6 +664,7 @@ Deno.test("[I-11] a slow store keeps no HTTP request whose client has left", asy
       ["POST", at + "/renew"], ["POST", at + "/verify"], ["POST", at + "/done"], ["DELETE", at],
       ["PUT", at + "/value", { value: "v" }], ["POST", at + "/convert", { mode: "PR" }],
       ["POST", "/v1/locks", { name: "b", session }], ["UNLOCK", "/terraform/c"],
+      ["UNLOCK", "/terraform/own", { ID: "x" }],
     ];
     for (const [method, path, fields = {}] of routes) {
       const before = used();

@@ -442,6 +442,20 @@ Deno.test("Lock.release tells of a loss with the caller in the stack", async () 
   await rejects(caller(), (error) => error instanceof LockLostError && / caller /.test(error.stack!));
 });
 
+Deno.test("Lock.convert tells of a loss meanwhile with the caller in the stack", async () => {
+  const { client, server } = await openClient();
+  const acquiring = client.acquire("a");
+  await settle();
+  server.grant(server.take("acquire"));
+  const lock = await acquiring;
+  const caller = async () => await lock.convert("PR");
+  const converting = caller();
+  await settle();
+  server.lose(lock, "broken");
+  server.refuse(server.take("convert").id, "NOT_HELD");
+  await rejects(converting, (error) => error instanceof LockLostError && / caller /.test(error.stack!));
+});
+
 for (const ending of ["assertHeld", "return", "abort", "abort in another realm"]) {
   Deno.test(`Client.request tells of a loss with the caller in the stack (${ending})`, async () => {
     const { client, server } = await openClient();
