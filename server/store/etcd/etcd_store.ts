@@ -1286,7 +1286,7 @@ export class EtcdStore implements Store {
   ): void {
     const lock = this.#find(command.session, command.lock);
     const what = `${verb} ${lock ? withoutSlot(lock.place.name) : command.lock}`;
-    if (!lock) return this.#emit(notHeld(command, what));
+    if (!lock || lock.session.refused.has(lock)) return this.#emit(notHeld(command, what));
     const reply = this.#owe(command, what, { waitMs, lock: command.lock, isConvert });
     const task = this.#queue(lock, async () => {
       try {
@@ -1352,6 +1352,7 @@ export class EtcdStore implements Store {
   #answer(request: LocalRequest, effect: Effect): void {
     if (request.isAnswered) return;
     request.isAnswered = true;
+    request.answered?.resolve();
     if (request.state !== "held" && request.state !== "ended") request.session.refused.add(request);
     this.#settle(request.session, request);
     if (!request.session.isSilent) this.#emit(effect);
@@ -1728,7 +1729,8 @@ export class EtcdStore implements Store {
     if (request?.state !== "asking" || request.isAnswered) return false;
     const { session, pending, wanted: { atLeastMs, everyMs } } = request;
     if (atLeastMs === undefined && everyMs === undefined) return false;
-    return this.#deferUntil(session, [pending, this.#work.pause(ANSWER_MS)], carryOut);
+    const { promise: answered } = request.answered ??= Promise.withResolvers<void>();
+    return this.#deferUntil(session, [pending, answered, this.#work.pause(ANSWER_MS)], carryOut);
   }
 
   deferEnd(id: SessionId, end: () => void): boolean {

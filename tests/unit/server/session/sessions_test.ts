@@ -1040,6 +1040,31 @@ Deno.test("[P-100] a name stays taken for its least hold, also when its holder i
   deepEqual(ears[1]?.heard, ["granted"]);
 });
 
+for (const terms of [{}, { atLeast: 500 }, { every: 5_000 }]) {
+  const shown = JSON.stringify(terms);
+  Deno.test(`[P-86] a try that etcd does not answer holds up nothing after its refusal (${shown})`, async () => {
+    await using bench = new Bench();
+    const ear = new Ear();
+    const session = bench.daemons[0].open(ear, undefined, { access: OPEN_ACCESS })!;
+    acquire(session, 1, { names: ["other"] });
+    await bench.settle();
+    bench.etcd.fate = () => "request-lost";
+    acquire(session, 2, { wait: 0, ...terms });
+    session.do({ id: 3, op: "release", lock: 2 });
+    await turnsPass(5);
+    bench.nowMs += 1_000;
+    bench.tick();
+    await turnsPass(5);
+    equal(session.backlog, undefined);
+    session.do({ id: 4, op: "verify", lock: 2 });
+    equal(last(ear), "NOT_HELD");
+    bench.etcd.fate = () => "fine";
+    await bench.settle();
+    const codes = ear.effects.flatMap((effect) => effect.type === "refused" ? [effect.code] : []);
+    deepEqual(codes, ["STORE_UNAVAILABLE", "NOT_HELD", "NOT_HELD"]);
+  });
+}
+
 Deno.test("[P-15] a session that has ended is gone at every daemon, though a name of it stays taken", async () => {
   await using bench = new Bench();
   const [one, two] = bench.daemons;
