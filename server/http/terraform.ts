@@ -12,7 +12,7 @@ import type { Party } from "../../client/protocol/messages.ts";
 import type { Access } from "../session/access.ts";
 import { askOnce, type HttpLocks } from "./locks.ts";
 import { badRequest, Refusal } from "./problem.ts";
-import { callerOf, type HttpRequest, json, readRestAcquire } from "./request.ts";
+import { callerOf, type HttpRequest, json, readRest, readRestAcquire } from "./request.ts";
 import type { HttpParts, Routes } from "./routes.ts";
 
 /** Default `ttl` of a state lock, in milliseconds: longer than an apply, since nothing renews it. */
@@ -86,6 +86,10 @@ async function forceUnlock(
   },
 ): Promise<void> {
   const client = { caller, signal, profile: { name: "force-unlock" } };
+  // Denied by the question that follows, so no session sees the break [P-81].
+  if (!caller.allows("read", name)) {
+    parts.sessions.audit("denied.break", { subject: caller.subject, name, reason: "force-unlock" });
+  }
   const { state, outsideHolder } = await askOnce(parts, client, "described", { op: "who", name });
   // Maybe of a daemon that has ended.
   const holders = outsideHolder ? [...state.held, outsideHolder] : state.held;
@@ -122,8 +126,9 @@ function clientOf(who: unknown): { readonly name: unknown; readonly host?: strin
   return { name: who.slice(0, at), host: who.slice(at + 1) };
 }
 
+/** Throws a {@link Refusal} when the path gives no lock name. */
 function nameOf({ params }: HttpRequest): string {
-  return `terraform/${params.name}`;
+  return readRest("who", { name: `terraform/${params.name}` }).name;
 }
 
 /** Makes the idempotency key of a LOCK: an ID is valid for one name. */

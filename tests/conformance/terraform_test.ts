@@ -162,9 +162,13 @@ Deno.test("[H-53] [H-54] the password is the access key, and a lock of others wa
     ops: "read,break:terraform/*",
     tim: "acquire:terraform/*",
   });
-  await using daemon = await startDaemon(directory.path, [
-    ...["--access-keys", path, "--refusal-pause", "1ms"],
-  ]);
+  const audited: string[] = [];
+  await using daemon = await startDaemon(directory.path, ["--access-keys", path, "--refusal-pause", "1ms"], {
+    audit: {
+      counts: { written: 0, failed: 0 },
+      record: (event, { subject, name } = {}) => void audited.push(`${event} ${subject} ${name}`),
+    },
+  });
   const peer = new RestPeer(daemon);
   const answerTo = (subject: string, line: string, body: object | string) => {
     const credentials = Buffer.from(`any:${testAccessKey(subject)}`).toString("base64");
@@ -184,6 +188,9 @@ Deno.test("[H-53] [H-54] the password is the access key, and a lock of others wa
   for (const body of [APPLY, forced(APPLY.ID), ""]) {
     equal(await ask("ben", "UNLOCK /terraform/prod", body), body === "" ? 403 : 404);
   }
+  equal(await ask("tim", `UNLOCK /terraform/${"x".repeat(300)}`, ""), 400);
+  equal(await ask("tim", "UNLOCK /terraform/prod", ""), 403);
+  deepEqual(audited.slice(-2), ["denied.break ben terraform/prod", "denied.break tim terraform/prod"]);
   // Nor does the one that others are told, not even for another job of the same subject.
   const { body: { ID: told } } = await answerTo("ana", "LOCK /terraform/prod", OTHER);
   for (const subject of ["ana", "ben"]) {
