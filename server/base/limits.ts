@@ -76,11 +76,11 @@ export const LIMIT_RULES = {
    * Sessions without a connection; when there are this many, a hello that requests a grace is answered by
    * `LIMIT` [P-15]. The same number of locks is kept for their minimum hold [P-100].
    */
-  detachedSessionsMax: [10_000, 0, COUNT_MAX, "sessions without a connection"],
+  detachedSessionsMax: [10_000, 0, COUNT_MAX, "sessions without a connection; by default fewer below 4 GB"],
   /** Most recent losses that a session with a grace remembers for its client [P-15]. */
-  lossesPerSessionMax: [100, 0, COUNT_MAX, "losses remembered for a session"],
+  lossesPerSessionMax: [100, 0, COUNT_MAX, "losses remembered for a session; by default fewer below 10 GB"],
   /** Locks and waits of HTTP clients, of all sessions; a further acquire is answered by `LIMIT` [H-20]. */
-  httpLocksMax: [10_000, 0, COUNT_MAX, "locks and waits of HTTP clients"],
+  httpLocksMax: [10_000, 0, COUNT_MAX, "locks and waits of HTTP clients; by default fewer below 4 GB"],
   /** Longest wait of an HTTP request, in milliseconds; a longer one is answered by `LIMIT` [H-7]. */
   httpWaitMsMax: [600_000, 0, WAIT_MS_MAX, "longest wait that an HTTP request can ask for"],
   /** Most recent idempotency keys that are remembered after their locks have ended; 0 = none [H-9]. */
@@ -250,18 +250,26 @@ export function memoryLimit(read: (path: string) => string | undefined): number 
 }
 
 /**
- * The limits whose defaults follow the memory, with the bytes of it for each unit. A hostile connection takes
- * a third of them with messages that it does not finish, an unsent byte up to 8 with its garbage.
+ * The limits whose defaults follow the memory, with the MB from which they are whole; below that they are
+ * lowered in proportion. A hostile connection takes 300 KB with messages that it does not finish, an unsent
+ * byte up to 8 with its garbage, a session 12 KB with its watches, and 20 KB more with 100 losses.
  */
-const BYTES_PER_UNIT = { connectionsMax: 2 ** 20, unsentBytesMax: 32 };
-export type FittedLimit = keyof typeof BYTES_PER_UNIT;
-export const FITTED_LIMITS = Object.keys(BYTES_PER_UNIT) as readonly FittedLimit[];
+const WHOLE_FROM_MB = {
+  connectionsMax: 10_000,
+  unsentBytesMax: 4_096,
+  detachedSessionsMax: 4_096,
+  lossesPerSessionMax: 10_240,
+  httpLocksMax: 4_096,
+};
+export type FittedLimit = keyof typeof WHOLE_FROM_MB;
+export const FITTED_LIMITS = Object.keys(WHOLE_FROM_MB) as readonly FittedLimit[];
 
 /** Lowers the limits `fitted` to what there is memory for. */
 export function fitLimits(limits: Limits, fitted: readonly FittedLimit[], memoryBytes: number): Limits {
   const lowered = { ...limits };
   for (const name of fitted) {
-    lowered[name] = Math.min(limits[name], Math.ceil(memoryBytes / BYTES_PER_UNIT[name]));
+    const fits = Math.ceil(DEFAULT_LIMITS[name] * (memoryBytes / 2 ** 20) / WHOLE_FROM_MB[name]);
+    lowered[name] = Math.min(limits[name], fits);
   }
   return { ...lowered, unsentBytesMax: Math.max(lowered.unsentBytesMax, limits.outputBytesMax) };
 }

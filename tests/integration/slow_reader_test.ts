@@ -128,13 +128,18 @@ Deno.test("[P-61] [P-92] a daemon in a container takes no more connections and l
     for (let count = 0; count < 1_024; count++) await client.acquire("a", { mode: "NL" });
   };
   await rejects(hoard, { code: "LIMIT", message: /of 1024, which is its share of locksMax/ });
-  await using told = await start("--connections-max=200", "--unsent-bytes-max=9000000");
+  await using told = await start(
+    "--connections-max=200",
+    "--unsent-bytes-max=9000000",
+    "--http-locks-max=900",
+  );
   const limitsOf = async (asked: DaemonProcess) => {
     const { body: { limits } } = await new RestPeer(asked).ask("GET /v1/status");
-    return [limits.connectionsMax, limits.connectionsPerAddressMax, limits.unsentBytesMax];
+    const ofSessions = [limits.detachedSessionsMax, limits.lossesPerSessionMax, limits.httpLocksMax];
+    return [limits.connectionsMax, limits.connectionsPerAddressMax, limits.unsentBytesMax, ...ofSessions];
   };
-  deepEqual(await limitsOf(daemon), [64, 48, 2 ** 21]);
-  deepEqual(await limitsOf(told), [200, 150, 9_000_000]);
+  deepEqual(await limitsOf(daemon), [64, 48, 2 ** 21, 157, 1, 157]);
+  deepEqual(await limitsOf(told), [200, 150, 9_000_000, 157, 1, 900]);
 });
 
 /** A daemon that ends when its objects take more than 100 MB. */

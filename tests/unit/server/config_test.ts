@@ -27,7 +27,13 @@ function read({ argv = [], env = {}, file }: Sources): Config {
 }
 
 const DEFAULTS: Config = {
-  fittedLimits: ["connectionsMax", "unsentBytesMax"],
+  fittedLimits: [
+    "connectionsMax",
+    "unsentBytesMax",
+    "detachedSessionsMax",
+    "lossesPerSessionMax",
+    "httpLocksMax",
+  ],
   address: { host: "127.0.0.1", port: 13_123 },
   httpAddress: { host: "127.0.0.1", port: 13_124 },
   directory: "./locks",
@@ -123,7 +129,7 @@ const EACH: readonly [
     "UNSENT_BYTES_MAX",
     "unsentBytesMax",
     2_000_000,
-    { ...limits({ unsentBytesMax: 2_000_000 }), fittedLimits: ["connectionsMax"] },
+    limits({ unsentBytesMax: 2_000_000 }),
   ],
   ["--request-timeout", "5s", "REQUEST_TIMEOUT", "requestTimeout", "5s", limits({ requestTimeoutMs: 5_000 })],
   ["--refusal-pause", "0ms", "REFUSAL_PAUSE", "refusalPause", "0ms", limits({ refusalPauseMs: 0 })],
@@ -135,7 +141,7 @@ const EACH: readonly [
     "CONNECTIONS_MAX",
     "connectionsMax",
     7_000,
-    { ...limits({ connectionsMax: 7_000 }), fittedLimits: ["unsentBytesMax"] },
+    limits({ connectionsMax: 7_000 }),
   ],
   [
     "--locks-per-session-max",
@@ -224,7 +230,8 @@ const EACH: readonly [
 ];
 
 function limits(changed: Partial<Config["limits"]>): Partial<Config> {
-  return { limits: { ...DEFAULT_LIMITS, ...changed } };
+  const fittedLimits = DEFAULTS.fittedLimits.filter((name) => !(name in changed));
+  return { limits: { ...DEFAULT_LIMITS, ...changed }, fittedLimits };
 }
 
 Deno.test("readConfig reads every option from its flag, its variable and its key", async (t) => {
