@@ -261,9 +261,9 @@ export class Daemon {
    * be none, so they may finish here as well. Resolves when it has stopped.
    */
   async drain(isFinal = false): Promise<void> {
+    const { sessions, store, limits: { drainTimeoutMs } } = this.#opened;
     if (!this.#drained) {
       this.#drained = Promise.withResolvers<void>();
-      const { sessions, store, limits: { drainTimeoutMs } } = this.#opened;
       const timer = setTimeout(this.#drained.resolve, drainTimeoutMs);
       this.#connections.turn(() => sessions.drain(drainTimeoutMs, isFinal));
       const ending = [...sessions.all()].filter((session) => !sessions.staysToTheEnd(session));
@@ -271,6 +271,8 @@ export class Daemon {
       this.#log.info("daemon.draining", { sessions: ending.length, locks, drainTimeoutMs });
       await this.#drained.promise;
       clearTimeout(timer);
+    } else if (isFinal && !this.#stopped) {
+      this.#connections.turn(() => sessions.drain(sessions.drainsInMs ?? 0, isFinal));
     }
     await this.#drained.promise;
     await this.stop();

@@ -75,6 +75,8 @@ export class Session implements Timed {
   readonly terms = new Map<number, LockTerms>();
   /** The last locks that it lost, for a client that may not have been told. Empty without a grace. */
   readonly lost: LostLock[] = [];
+  /** The ids of its unanswered commands for which a drain waits. */
+  readonly owed = new Set<number>();
   stage: SessionStage = "open";
   /** Why it was ended, if its client did not ask for that. */
   endedWhy: string | undefined = undefined;
@@ -116,8 +118,7 @@ export class Session implements Timed {
    */
   do(command: Command): void {
     const sessions = this.#sessions;
-    // The terms of a lock are known from its grant on.
-    if ("lock" in command && sessions.store.defer?.(this.id, command.lock, () => this.do(command))) return;
+    if (!UNOWED.has(command.op)) this.owed.add(command.id);
     const now = sessions.beginCommand();
     const wanted = command.op === "acquire" ? this.#wanted(command) : undefined;
     if (wanted) sessions.observer?.asked(wanted, now);
@@ -330,6 +331,7 @@ export class Session implements Timed {
     if (isKept) store.release({ session: this.id, request: OWN_REQUEST, lock: target, isKept }, now);
     const wasWatching = watches.end(this.id, target);
     if (!wasWatching || store.repeats(this.id, target)) return store.cancel(this.id, request, target, now);
+    this.owed.delete(request);
     this.listener?.hear({ type: "cancelled", session: this.id, request, target, was: "watching" });
   }
 
@@ -403,6 +405,9 @@ export class Session implements Timed {
     this.#sessions.deliver({ type: "refused", session: this.id, request, ...refusal });
   }
 }
+
+/** Not in {@link Session.owed}: a drain refuses the first two, and a watch goes on for ever. */
+const UNOWED: ReadonlySet<Command["op"]> = new Set(["acquire", "convert", "watch"]);
 
 /** When this much is held back besides the grants themselves, no more commands of the session are read. */
 export const HELD_BACK_MAX = 100;

@@ -382,6 +382,7 @@ export class Sessions {
   };
 
   #tell(session: Session, effect: Effect): void {
+    if ("request" in effect) session.owed.delete(effect.request);
     const told = redact(mapParties(effect, this.#withGrace), session.access);
     if (told.type === "yield") return this.watches.yieldTo(told, this.clock.now());
     const isBrief = told.type === "refused" &&
@@ -458,14 +459,15 @@ export class Sessions {
 
   /**
    * Stops accepting sessions, and ends every wait. Sessions keep their locks for at most `closesInMs`, or
-   * until the next daemon continues them; `isFinal`: none will follow.
+   * until the next daemon continues them; `isFinal`: none will follow. It may be called again to say so.
    */
   drain(closesInMs: number, isFinal = true): void {
     const now = this.clock.now();
+    const untold = [...this.all()].filter((session) => !this.draining || this.staysToTheEnd(session));
     this.#drainEndsMs = now + closesInMs;
     this.#isFinal = isFinal;
     // Before the refusals: a client that knows of the drain repeats their requests at another daemon.
-    for (const session of [...this.#sessions.values()]) {
+    for (const session of untold) {
       if (!this.staysToTheEnd(session)) session.listener?.drain?.(closesInMs);
     }
     this.#refuseWaits(now);
@@ -530,12 +532,12 @@ export class Sessions {
     for (const session of [...this.#sessions.values()]) {
       if (whom === "idle" && this.#visitors.has(session)) {
         // Its break may have ended the last lock.
-        if (this.store.owesAnswer?.(session.id)) remaining++;
+        if (session.owed.size > 0) remaining++;
         continue;
       }
       const isToStay = this.staysToTheEnd(session);
       const isNext = whom === "idle"
-        ? this.#usedBy(session) === 0 && !isToStay
+        ? this.#usedBy(session) === 0 && session.owed.size === 0 && !isToStay
         : whom === "all" || !isUnconnected(session);
       if (isNext) this.#part(session);
       // A guest's own daemon may not come back.

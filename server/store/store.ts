@@ -133,14 +133,8 @@ export interface Store {
    */
   backlogOf?(session: SessionId): Promise<void> | undefined;
   /**
-   * Calls `carryOut` when the acquire of a lock is decided, if a command for the lock depends on that: its
-   * least hold counts from the grant. Returns false when there is nothing to wait for. Absent in a store that
-   * refuses commands for locks that are not granted yet.
-   */
-  defer?(session: SessionId, lock: number, carryOut: () => void): boolean;
-  /**
-   * Does the same with the end of a session, until its earlier commands are answered: a value or a release
-   * that was sent before a `bye`, or before the end of file, must not be dropped.
+   * Calls `end` when the earlier commands of a session are answered: a value or a release that was sent
+   * before a `bye`, or before the end of file, must not be dropped. Returns false when there are none.
    */
   deferEnd?(session: SessionId, end: () => void): boolean;
   /** Returns the name of the other daemon that has a session; absent where that cannot be known. */
@@ -149,8 +143,6 @@ export interface Store {
   knownValue(name: string): ValueBlock | undefined;
   /** Returns their numbers. */
   countsOf(session: SessionId): { readonly locks: number; readonly waits: number };
-  /** Whether a command of a session that waits for no lock is unanswered; absent: never. */
-  owesAnswer?(session: SessionId): boolean;
 
   /**
    * Registers a session. Answered by no effect: a store that needs time for it queues the session's commands

@@ -135,6 +135,22 @@ Deno.test("[P-17] a daemon that stood still itself blames nobody", async () => {
   equal((await released)?.ok, true);
 });
 
+Deno.test("[P-49] a drain after SIGTERM waits for holders with a grace too", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path);
+  await using plain = await connectRaw(daemon, "tcp");
+  await using graced = await connectRaw(daemon, "tcp", { hello: false });
+  await graced.ask({ id: 1, op: "hello", version: 1, grace: 60_000 });
+  for (const peer of [plain, graced]) await peer.ask({ id: 2, op: "acquire", name: "a", mode: "PR" });
+  Deno.kill(daemon.pid, "SIGTERM");
+  equal((await plain.hear())?.push, "draining");
+  equal((await runCommand(daemon.url, ["drain"])).code, 0);
+  equal((await plain.ask({ id: 3, op: "release", lock: 2 })).ok, true);
+  equal((await graced.hear())?.push, "draining");
+  equal((await graced.ask({ id: 3, op: "release", lock: 2 })).ok, true);
+  equal((await within("the end of the daemon", daemon.status)).code, 0);
+});
+
 Deno.test("[P-47] [P-49] kick and drain end a session and a daemon, are written down, and no log has a secret", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, ["--log-level", "debug"]);

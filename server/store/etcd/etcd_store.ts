@@ -1286,7 +1286,9 @@ export class EtcdStore implements Store {
   ): void {
     const lock = this.#find(command.session, command.lock);
     const what = `${verb} ${lock ? withoutSlot(lock.place.name) : command.lock}`;
-    if (!lock || lock.session.refused.has(lock)) return this.#emit(notHeld(command, what));
+    // The session knows the terms of a lock from its grant on: an earlier command would ignore them [P-30].
+    const isEarly = lock?.state !== "held" && (lock?.wanted.atLeastMs ?? lock?.wanted.everyMs) !== undefined;
+    if (!lock || isEarly) return this.#emit(notHeld(command, what));
     const reply = this.#owe(command, what, { waitMs, lock: command.lock, isConvert });
     const task = this.#queue(lock, async () => {
       try {
@@ -1352,7 +1354,6 @@ export class EtcdStore implements Store {
   #answer(request: LocalRequest, effect: Effect): void {
     if (request.isAnswered) return;
     request.isAnswered = true;
-    request.answered?.resolve();
     if (request.state !== "held" && request.state !== "ended") request.session.refused.add(request);
     this.#settle(request.session, request);
     if (!request.session.isSilent) this.#emit(effect);
@@ -1724,15 +1725,6 @@ export class EtcdStore implements Store {
     return [...(reply?.isGiven === false ? [reply] : []), ...queued].map(({ request }) => request);
   }
 
-  defer(id: SessionId, lock: number, carryOut: () => void): boolean {
-    const request = this.#sessions.all.get(id)?.requests.get(lock);
-    if (request?.state !== "asking" || request.isAnswered) return false;
-    const { session, pending, wanted: { atLeastMs, everyMs } } = request;
-    if (atLeastMs === undefined && everyMs === undefined) return false;
-    const { promise: answered } = request.answered ??= Promise.withResolvers<void>();
-    return this.#deferUntil(session, [pending, answered, this.#work.pause(ANSWER_MS)], carryOut);
-  }
-
   deferEnd(id: SessionId, end: () => void): boolean {
     const session = this.#sessions.all.get(id);
     if (!session || (session.stage === "local" && session.unanswered.size === 0)) return false;
@@ -1744,15 +1736,11 @@ export class EtcdStore implements Store {
       end();
     };
     const done = Promise.all([session.pending, backlog?.promise]);
-    return this.#deferUntil(session, [done, this.#work.pause(TRY_ANSWER_MS)], () => session.end?.());
-  }
-
-  /** Calls `carryOut` after the first of `events`. Nothing more is read from the session before. */
-  #deferUntil(session: EtcdSession, events: readonly Promise<unknown>[], carryOut: () => void): true {
+    // Nothing more is read from the session meanwhile.
     session.deferred = this.#work.run(
-      Promise.race(events).then(() => {
+      Promise.race([done, this.#work.pause(TRY_ANSWER_MS)]).then(() => {
         session.deferred = undefined;
-        carryOut();
+        session.end?.();
       }),
     );
     return true;
@@ -1764,10 +1752,6 @@ export class EtcdStore implements Store {
 
   knownValue(name: string): ValueBlock | undefined {
     return this.available ? this.#mirror.blockOf(name) : undefined;
-  }
-
-  owesAnswer(id: SessionId): boolean {
-    return !!this.#sessions.all.get(id)?.unanswered.size;
   }
 
   countsOf(id: SessionId): { readonly locks: number; readonly waits: number } {

@@ -69,8 +69,6 @@ export class LocalRequest implements Timed {
   wasSent = false;
   /** Whether the client was told the result of the acquire. */
   isAnswered = false;
-  /** Resolved then; only when a command waits for that. */
-  answered: PromiseWithResolvers<void> | undefined = undefined;
   /** Whether its session has released it, though its names stay taken. */
   isKept = false;
   /** Whether a release or a cancel has come for it, which may wait for its turn or for etcd. */

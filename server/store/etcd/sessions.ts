@@ -111,7 +111,7 @@ export class EtcdSession {
   readonly converting = new Map<number, LocalConversion>();
   /** Resolves when all its commands are answered; set while its client is held up. */
   backlog: PromiseWithResolvers<void> | undefined;
-  /** Resolves when a command that waits for the grant of its lock is carried out: no more is read before. */
+  /** Resolves when its {@link end} waits no longer: no more is read before. */
   deferred: Promise<void> | undefined;
   /** Ends it as its client has asked; set while that waits for earlier commands. */
   end: (() => void) | undefined;

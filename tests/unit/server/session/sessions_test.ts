@@ -1032,7 +1032,9 @@ Deno.test("[P-100] a name stays taken for its least hold, also when its holder i
   session?.do({ id: 2, op: "convert", lock: 1, mode: "NL" });
   session?.do({ id: 3, op: "release", lock: 1 });
   await bench.settle();
-  deepEqual(ears[0]?.heard, ["granted", "refused", "released"]);
+  session?.do({ id: 4, op: "release", lock: 1 });
+  await bench.settle();
+  deepEqual(ears[0]?.heard, ["refused", "refused", "granted", "released"]);
   acquire(other!, 1);
   await bench.at(bench.nowMs + 499);
   deepEqual(ears[1]?.heard, []);
@@ -1040,28 +1042,48 @@ Deno.test("[P-100] a name stays taken for its least hold, also when its holder i
   deepEqual(ears[1]?.heard, ["granted"]);
 });
 
-for (const terms of [{}, { atLeast: 500 }, { every: 5_000 }]) {
-  const shown = JSON.stringify(terms);
-  Deno.test(`[P-86] a try that etcd does not answer holds up nothing after its refusal (${shown})`, async () => {
+for (const term of ["atLeast", "every"]) {
+  Deno.test(`[P-30] [I-17] requests before the grant of a lock with ${term} hold up no others`, async () => {
     await using bench = new Bench();
     const ear = new Ear();
     const session = bench.daemons[0].open(ear, undefined, { access: OPEN_ACCESS })!;
-    acquire(session, 1, { names: ["other"] });
-    await bench.settle();
-    bench.etcd.fate = () => "request-lost";
-    acquire(session, 2, { wait: 0, ...terms });
-    session.do({ id: 3, op: "release", lock: 2 });
-    await turnsPass(5);
-    bench.nowMs += 1_000;
-    bench.tick();
-    await turnsPass(5);
+    acquire(session, 1, { [term]: 5_000 });
+    session.do({ id: 2, op: "verify", lock: 1 });
+    session.do({ id: 3, op: "renew", lock: 1, ttl: 100 });
+    session.do({ id: 4, op: "set", lock: 1, value: "v" });
+    session.do({ id: 5, op: "convert", lock: 1, mode: "NL" });
+    session.do({ id: 6, op: "release", lock: 1 });
     equal(session.backlog, undefined);
-    session.do({ id: 4, op: "verify", lock: 2 });
-    equal(last(ear), "NOT_HELD");
-    bench.etcd.fate = () => "fine";
+    deepEqual(ear.effects.map((effect) => "code" in effect && effect.code), Array(5).fill("NOT_HELD"));
     await bench.settle();
-    const codes = ear.effects.flatMap((effect) => effect.type === "refused" ? [effect.code] : []);
-    deepEqual(codes, ["STORE_UNAVAILABLE", "NOT_HELD", "NOT_HELD"]);
+    equal(last(ear), "granted");
+  });
+}
+
+const LAST_WORDS = {
+  "releases it": "released",
+  "releases all": "released-all",
+  "cancels its acquire": "cancelled",
+};
+for (const [how, answer] of Object.entries(LAST_WORDS)) {
+  Deno.test(`[P-51] a drain answers the holder of a last lock that ${how}`, async () => {
+    for (const terms of [{}, { atLeast: 5_000 }]) {
+      await using bench = new Bench();
+      const [ear, [daemon]] = [new Ear(), bench.daemons];
+      const session = daemon.open(ear, undefined, { access: OPEN_ACCESS })!;
+      acquire(session, 1, terms);
+      session.do({ id: 8, op: "watch", prefix: "y" });
+      await bench.settle();
+      session.do({ id: 9, op: "cancel", request: 8 });
+      daemon.drain(30_000);
+      const before = ear.effects.length;
+      ENDS[how]!(session, ear);
+      session.do({ id: 4, op: "who", name: "x" });
+      equal(daemon.isDrained(), false);
+      await bench.settle();
+      equal(daemon.isDrained(), true);
+      deepEqual(new Set(ear.effects.slice(before).map(({ type }) => type)), new Set([answer, "described"]));
+    }
   });
 }
 
