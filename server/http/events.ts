@@ -94,6 +94,13 @@ const UNKNOWN_SEQ = 999_999_999_999_999;
 /** The id of the only watch of the session. */
 const WATCH = 1;
 
+/** A longer event counts as several for `eventReplayMax`, in characters: one may take 10 KB of memory. */
+const EVENT_CHARS = 512;
+
+function weightOf(told: Told): number {
+  return told.type === "resync" ? 1 : Math.ceil(happeningText(told.happening).length / EVENT_CHARS);
+}
+
 /** Who reads a stream, and the last event that it has. */
 interface Position {
   readonly access: Access;
@@ -128,6 +135,8 @@ class EventStream implements SessionListener {
   readonly #parts: HttpParts;
   readonly #options: EventStreamOptions;
   readonly #memory: Told[] = [];
+  /** For how many events those of the replay buffer count. */
+  #weight = 0;
   #session: Session | undefined;
   #reader: Reader | undefined;
   /** Answers that wait for their turn to begin. */
@@ -220,7 +229,8 @@ class EventStream implements SessionListener {
     if (effect.type !== "event" && effect.type !== "resync") return;
     this.#lastSeq = effect.seq;
     this.#memory.push(effect);
-    if (this.#memory.length > this.#parts.limits.eventReplayMax) this.#memory.shift();
+    this.#weight += weightOf(effect);
+    while (this.#weight > this.#parts.limits.eventReplayMax) this.#weight -= weightOf(this.#memory.shift()!);
     this.#writeEvent(effect);
   }
 

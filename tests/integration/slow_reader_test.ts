@@ -135,11 +135,16 @@ Deno.test("[P-61] [P-92] a daemon in a container takes no more connections and l
   );
   const limitsOf = async (asked: DaemonProcess) => {
     const { body: { limits } } = await new RestPeer(asked).ask("GET /v1/status");
-    const ofSessions = [limits.detachedSessionsMax, limits.lossesPerSessionMax, limits.httpLocksMax];
+    const ofSessions = [
+      limits.detachedSessionsMax,
+      limits.lossesPerSessionMax,
+      limits.httpLocksMax,
+      limits.eventReplayMax,
+    ];
     return [limits.connectionsMax, limits.connectionsPerAddressMax, limits.unsentBytesMax, ...ofSessions];
   };
-  deepEqual(await limitsOf(daemon), [64, 48, 2 ** 21, 157, 1, 157]);
-  deepEqual(await limitsOf(told), [200, 150, 9_000_000, 157, 1, 900]);
+  deepEqual(await limitsOf(daemon), [64, 48, 2 ** 21, 157, 1, 157, 4]);
+  deepEqual(await limitsOf(told), [200, 150, 9_000_000, 157, 1, 900, 4]);
 });
 
 /** A daemon that ends when its objects take more than 100 MB. */

@@ -148,7 +148,7 @@ export class CallLimiter {
   readonly #waiting = new CallQueue();
   readonly #waitingNew = new CallQueue();
   readonly #quota: Quota;
-  readonly #most: number;
+  #most: number;
   #running = 0;
   #turns = 0;
 
@@ -170,6 +170,12 @@ export class CallLimiter {
       this.#running -= weight;
       this.#beginWaiting();
     }
+  }
+
+  /** Lets the usual number of calls run at once from now on. */
+  widen(): void {
+    this.#most = CALLS_MAX;
+    this.#beginWaiting();
   }
 
   /** Whether calls of a session wait for their turn, other than new ones. */

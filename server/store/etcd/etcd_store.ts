@@ -309,10 +309,14 @@ export class EtcdStore implements Store {
     this.#follower = new Follower(calls, mirror, {
       news: (news) => this.#handle(news),
       following: (isFollowing, fault) => {
-        if (isFollowing) log.info("etcd.following", { revision: mirror.revision });
-        else log.warn("etcd.lost", { error: fault?.message });
-        if (isFollowing) void work.run(this.#tellTime(true));
-        else this.#sessions.noSpace = undefined;
+        if (isFollowing) {
+          log.info("etcd.following", { revision: mirror.revision });
+          this.#sessions.listed();
+          void work.run(this.#tellTime(true));
+        } else {
+          log.warn("etcd.lost", { error: fault?.message });
+          this.#sessions.noSpace = undefined;
+        }
         wake();
       },
       broken: onBroken,

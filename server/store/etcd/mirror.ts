@@ -631,8 +631,9 @@ function heldModes(resource: Resource, leaving?: LockRequest, converted?: Place)
   return resource.heldModes & ~(gone(one) | gone(other));
 }
 
-/** Keys of one page of a list. */
+/** Keys of one page of a list: at first, and after pages were not answered in time. One may have 5 KB. */
 const PAGE_KEYS = 1_000;
+const PAGE_KEYS_LEAST = 50;
 /** Pause before the next attempt, in milliseconds: at first, and at most. */
 const RETRY_MS = 100;
 const RETRY_MS_MAX = 1_000;
@@ -660,6 +661,7 @@ export class Follower {
   #watch: Disposable | undefined;
   #timer: ReturnType<typeof setTimeout> | undefined;
   #retryMs = RETRY_MS;
+  #pageKeys = PAGE_KEYS;
   /** Whether earlier changes are unknown: at first, and when etcd has compacted them. */
   #mustList = true;
   /** The changes during a list. */
@@ -706,7 +708,7 @@ export class Follower {
     let revision: number | undefined;
     try {
       for (let from = key, more = true; more;) {
-        const query = { key: from, end, limit: PAGE_KEYS };
+        const query = { key: from, end, limit: this.#pageKeys };
         const page = await this.#calls.list(revision === undefined ? query : { ...query, revision });
         revision ??= page.revision;
         entries.push(...page.entries);
@@ -715,12 +717,14 @@ export class Follower {
       }
     } catch (error) {
       if (!(error instanceof EtcdFault)) throw error;
+      if (error.ambiguous) this.#pageKeys = Math.max(PAGE_KEYS_LEAST, Math.floor(this.#pageKeys / 4));
       return watch === this.#watch ? this.#failed(error) : undefined;
     }
     if (watch !== this.#watch) return;
     const early = this.#early ?? [];
     this.#early = undefined;
     this.#mustList = false;
+    this.#pageKeys = PAGE_KEYS;
     this.#listener.news(this.#mirror.applyListing(entries, revision ?? 0));
     this.#changed(early);
     this.#follows();

@@ -55,6 +55,8 @@ const LEASE_ID_MAX = Number.MAX_SAFE_INTEGER;
  * ones it may get a hundred at once.
  */
 const LARGE_NAMES_MIN = 32;
+/** Calls under way until the first list of all keys is read: resumes wait for it, and a flood delays it. */
+const STARTING_CALLS_MAX = 4;
 
 /** See the diagram above. */
 export type SessionStage = "local" | "opening" | "active" | "suspended" | "over";
@@ -233,7 +235,7 @@ export class EtcdSessions {
     this.#work = work;
     this.#listener = listener;
     const { calls, clock, times, wake, nextLook } = options;
-    this.#limiter = new CallLimiter(nextLook);
+    this.#limiter = new CallLimiter(nextLook, { most: STARTING_CALLS_MAX });
     this.#oneAtATime = new CallLimiter(nextLook, { most: 1 });
     this.#leases = new LeaseRenewal({
       calls,
@@ -544,6 +546,11 @@ export class EtcdSessions {
         await this.#work.pause(DENIED_RETRY_MS);
       }
     }
+  }
+
+  /** Handles the news that the mirror has all keys. */
+  listed(): void {
+    this.#limiter.widen();
   }
 
   /** Whether calls of a session wait for their turn. */

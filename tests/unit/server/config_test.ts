@@ -33,6 +33,7 @@ const DEFAULTS: Config = {
     "detachedSessionsMax",
     "lossesPerSessionMax",
     "httpLocksMax",
+    "eventReplayMax",
   ],
   address: { host: "127.0.0.1", port: 13_123 },
   httpAddress: { host: "127.0.0.1", port: 13_124 },

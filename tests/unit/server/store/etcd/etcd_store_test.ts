@@ -5,7 +5,7 @@
  * @module
  */
 import { deepEqual, equal, match, ok } from "node:assert/strict";
-import type { Transaction } from "../../../../../server/store/etcd/calls.ts";
+import { type EtcdCalls, EtcdFault, type Transaction } from "../../../../../server/store/etcd/calls.ts";
 import { Mirror } from "../../../../../server/store/etcd/mirror.ts";
 import type { EtcdStore } from "../../../../../server/store/etcd/etcd_store.ts";
 import type { SessionId } from "../../../../../server/store/store.ts";
@@ -15,6 +15,7 @@ import { namesOfPaths } from "../../../../../server/lock/paths.ts";
 import { WaitQueue } from "../../../../../server/lock/queue.ts";
 import { Resource } from "../../../../../server/lock/resource.ts";
 import { slotNames } from "../../../../../server/lock/slots.ts";
+import { eventually } from "../../../../support/eventually.ts";
 import { FakeEtcd } from "../../../../support/fake_etcd.ts";
 import { breathe, countCalls, pass, said, steps, turnsPass } from "../../../../support/stage_steps.ts";
 import { playOnStores } from "../../../../support/store_scenario.ts";
@@ -1372,4 +1373,37 @@ Deno.test("[P-45] EtcdStore answers a releaseAll after one that is under way, an
     11,
     0,
   ]]);
+});
+
+Deno.test("[P-15] EtcdStore starts though long pages of keys are not answered in time", async () => {
+  const calls = new FakeEtcd().calls();
+  const late = new EtcdFault("the operation timed out", { ambiguous: true, reason: "failed" });
+  const list: EtcdCalls["list"] = (query) => query.limit > 100 ? Promise.reject(late) : calls.list(query);
+  await using stage = new EtcdStage({ daemons: 1, calls: () => ({ ...calls, list }) });
+  await eventually("it follows", () => stage.stores[0]!.available);
+});
+
+Deno.test("[P-15] EtcdStore makes few other calls until it has read the keys that resumes need", async () => {
+  const calls = new FakeEtcd().calls();
+  const [listed, leased] = [Promise.withResolvers<void>(), Promise.withResolvers<void>()];
+  let underWay = 0;
+  const slow: EtcdCalls = {
+    ...calls,
+    list: (query) => listed.promise.then(() => calls.list(query)),
+    grantLease(...lease) {
+      underWay++;
+      return leased.promise.then(() => calls.grantLease(...lease));
+    },
+  };
+  await using stage = new EtcdStage({ daemons: 1, calls: () => slow });
+  using _atLast = { [Symbol.dispose]: leased.resolve };
+  const store = stage.stores[0]!;
+  for (const session of [..."abcdefghij"] as SessionId[]) {
+    store.openSession(session, undefined, 0, { graceMs: 0, digest: undefined, subject: "", account: "" });
+    store.acquire({ session, request: 1, names: [session], mode: "EX", waitMs: 0 }, 0);
+  }
+  await turnsPass(5);
+  equal(underWay, 4);
+  listed.resolve();
+  await eventually("all are under way", () => underWay === 10);
 });
