@@ -126,6 +126,8 @@ export class ManagedHost implements AsyncDisposable {
 }
 
 function kill(pid: number): void {
+  // The file is empty when no member runs, and 0 would mean the process group of the tests.
+  if (pid === 0) return;
   try {
     Deno.kill(pid, "SIGKILL");
   } catch (error) {
