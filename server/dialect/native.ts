@@ -272,6 +272,7 @@ export class NativeConversation implements Conversation, SessionListener {
       case "ping":
         return this.#send({ id, ok: true, now: this.#wallMs, validFor: session.validForMs });
       case "bye": {
+        session.owe(id);
         const end = () => {
           this.#session = undefined;
           this.#isOver = true;
@@ -312,7 +313,11 @@ export class NativeConversation implements Conversation, SessionListener {
             `Cannot kick ${request.session}: there is no such session at this daemon`,
           );
         }
-        if (kicked !== this.#session) return void this.#answerEnd(id, administrator.kick(request));
+        if (kicked !== this.#session) {
+          const asker = this.#session;
+          asker?.owe(id);
+          return void this.#answerEnd(id, administrator.kick(request), () => asker?.owed.delete(id));
+        }
         // Its connection ends with it.
         this.#send({ id, ok: true });
         return void administrator.kick(request);

@@ -77,6 +77,8 @@ export class Session implements Timed {
   readonly lost: LostLock[] = [];
   /** The ids of its unanswered commands for which a drain waits. */
   readonly owed = new Set<number>();
+  /** Whether a drain waits for nothing but these: it would never end for a client that goes on asking. */
+  isParting = false;
   stage: SessionStage = "open";
   /** Why it was ended, if its client did not ask for that. */
   endedWhy: string | undefined = undefined;
@@ -118,7 +120,7 @@ export class Session implements Timed {
    */
   do(command: Command): void {
     const sessions = this.#sessions;
-    if (!UNOWED.has(command.op)) this.owed.add(command.id);
+    if (!UNOWED.has(command.op)) this.owe(command.id);
     const now = sessions.beginCommand();
     const wanted = command.op === "acquire" ? this.#wanted(command) : undefined;
     if (wanted) sessions.observer?.asked(wanted, now);
@@ -132,6 +134,11 @@ export class Session implements Timed {
     else if (wanted) sessions.store.acquire(wanted, now);
     else this.#carryOut(command as Exclude<Command, Checked<"acquire">>, now);
     sessions.endCommand();
+  }
+
+  /** Lets a drain wait for the answer to a request. */
+  owe(request: number): void {
+    if (!this.isParting) this.owed.add(request);
   }
 
   /**

@@ -529,21 +529,24 @@ export class Sessions {
     if (whom !== "idle") this.store.drain(this.clock.now(), stays);
     this.#hasHungUp ||= whom !== "idle";
     let remaining = 0;
+    const visitors: Session[] = [];
     for (const session of [...this.#sessions.values()]) {
       if (whom === "idle" && this.#visitors.has(session)) {
-        // Its break may have ended the last lock.
-        if (session.owed.size > 0) remaining++;
+        visitors.push(session);
         continue;
       }
       const isToStay = this.staysToTheEnd(session);
+      session.isParting = this.#usedBy(session) === 0 && !isToStay;
       const isNext = whom === "idle"
-        ? this.#usedBy(session) === 0 && session.owed.size === 0 && !isToStay
+        ? session.isParting && session.owed.size === 0
         : whom === "all" || !isUnconnected(session);
       if (isNext) this.#part(session);
       // A guest's own daemon may not come back.
       else if (!isToStay || (this.#guests.has(session) && this.#usedBy(session) > 0)) remaining++;
     }
-    return remaining;
+    for (const visitor of visitors) visitor.isParting = remaining === 0;
+    // The break or kick of a visitor may have ended the last lock.
+    return remaining + visitors.filter(({ owed }) => owed.size > 0).length;
   }
 
   /** Throws an AssertionError when an invariant of the header is broken. */

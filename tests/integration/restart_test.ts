@@ -754,6 +754,18 @@ for (const store of ["a directory", "etcd"]) {
     await within("the end of the daemon", daemon.daemon.stopped);
     await eventually("the watch has heard of it", () => watch.output.includes("broken"));
   });
+
+  Deno.test(`[P-47] [P-51] the kick of the last holder in a drain is answered (${store})`, async () => {
+    using directory = temporaryDirectory();
+    await using daemon = await (store === "etcd" ? startOnEtcd({}) : startDaemon(directory.path));
+    await using holder = await connectRaw(daemon, "tcp", { hello: false });
+    const { session } = await holder.ask({ id: 1, op: "hello", version: 1 });
+    await holder.ask({ id: 2, op: "acquire", name: "job" });
+    await holder.ask({ id: 3, op: "drain" });
+    await using kick = startCommand(daemon.url, ["kick", session, "--reason=test"]);
+    equal((await kick.status).code, 0, kick.errors);
+    await within("the end of the daemon", daemon.daemon.stopped);
+  });
 }
 
 Deno.test("[I-18] verify waits for the next daemon, and finds there the lock of a client that is not back yet", async () => {

@@ -1060,6 +1060,21 @@ for (const term of ["atLeast", "every"]) {
   });
 }
 
+for (const isVisit of [false, true]) {
+  Deno.test(`[P-51] a drain does not wait for a ${isVisit ? "visitor" : "client"} that goes on asking`, async () => {
+    await using bench = new Bench();
+    const [daemon] = bench.daemons;
+    if (isVisit) daemon.drain(30_000);
+    const session = daemon.open(new Ear(), undefined, { access: OPEN_ACCESS, isVisit })!;
+    session.do({ id: 1, op: "who", name: "x" });
+    daemon.drain(30_000);
+    equal(daemon.isDrained(), false);
+    await bench.settle();
+    session.do({ id: 2, op: "who", name: "x" });
+    equal(daemon.isDrained(), true);
+  });
+}
+
 const LAST_WORDS = {
   "releases it": "released",
   "releases all": "released-all",
