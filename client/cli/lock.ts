@@ -499,7 +499,7 @@ async function runGuarded(
     const child = start();
     watchdog.watch(child);
     const supervisor = new Supervisor({ lock, child, watchdog, clock: RUNTIME_CLOCK, tell, ...times });
-    void followConnection(status, { client, lock }, supervisor);
+    void followConnection(status, lock, supervisor);
     const code = await child.ended;
     // This process may have been suspended, and the watchdog may have ended the command.
     supervisor.check();
@@ -524,7 +524,7 @@ async function runGuarded(
 /** Reports connection events until the stream ends. Never rejects. */
 async function followConnection(
   status: StatusStream,
-  { client, lock }: Pick<HeldRun, "client" | "lock">,
+  lock: Lock,
   supervisor: Supervisor,
 ): Promise<void> {
   let isKnown = true;
@@ -547,9 +547,6 @@ async function followConnection(
       supervisor.refusal = undefined;
       if (!isDraining) supervisor.goesOn();
       tell(`came back to ${event.server}${lock.signal.aborted ? "" : ", with the lock"}`);
-    } else if (event.type === "draining" && client.guarantee === "quorum") {
-      // Another daemon of the cluster will resume the session.
-      tell(`${event.server} leaves service: the lock stays in etcd`);
     } else if (event.type === "draining") {
       const soon = durationText(Math.ceil(event.closesInMs / 1_000) * 1_000);
       tell(`${event.server} leaves service: the lock ends within ${soon}, and the command with it`);

@@ -586,8 +586,10 @@ export class Sessions {
    * neither is possible, the session ends.
    */
   #part(session: Session): void {
-    const { listener, id } = session;
-    if (this.#usedBy(session) > 0 && this.store.leaveSession?.(id)) this.#forget(session, true);
+    const { listener, id, owed } = session;
+    // Its client still holds a kept lock whose release is not answered.
+    const used = owed.size > 0 ? this.store.locksOf(id) : this.#usedBy(session);
+    if (used > 0 && this.store.leaveSession?.(id)) this.#forget(session, true);
     else session.end();
     listener?.hangUp();
   }

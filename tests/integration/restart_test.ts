@@ -755,6 +755,19 @@ for (const store of ["a directory", "etcd"]) {
     await eventually("the watch has heard of it", () => watch.output.includes("broken"));
   });
 
+  Deno.test(`[P-51] a command without a grace is ended before the drain takes its lock (${store})`, async () => {
+    using directory = temporaryDirectory();
+    const flags = ["--drain-timeout=4s"];
+    await using daemon =
+      await (store === "etcd" ? startOnEtcd({ flags }) : startDaemon(directory.path, flags));
+    const script = ["sh", "-c", "echo runs; exec sleep 600"];
+    await using job = startCommand(daemon.url, ["lock", "job", "--grace=0", "--", ...script]);
+    await eventually("it runs", () => job.output.includes("runs"));
+    await daemon.daemon.drain();
+    equal((await job.status).code, 76);
+    ok(job.errors.includes("its daemon leaves service, ending the command"), job.errors);
+  });
+
   Deno.test(`[P-47] [P-51] the kick of the last holder in a drain is answered (${store})`, async () => {
     using directory = temporaryDirectory();
     await using daemon = await (store === "etcd" ? startOnEtcd({}) : startDaemon(directory.path));

@@ -1075,6 +1075,29 @@ for (const isVisit of [false, true]) {
   });
 }
 
+Deno.test("[I-18] [P-100] a session goes on elsewhere if its daemon ends before its release is answered", async () => {
+  await using bench = new Bench();
+  // Only the first daemon of the bench has the same wall clock as its store.
+  const [next, leaving] = bench.daemons;
+  const session = leaving.open(new Ear(), undefined, { access: OPEN_ACCESS, graceMs: GRACE_MS })!;
+  const resume = { id: session.id, secret: session.secret?.tell() ?? "" };
+  acquire(session, 1, { atLeast: 5_000 });
+  await bench.settle();
+  session.do({ id: 2, op: "release", lock: 1 });
+  leaving.drain(30_000);
+  leaving.hangUp("connected");
+  await bench.settle();
+  const moved = await bench.adopt(next, resume);
+  ok(moved && "id" in moved);
+  moved.do({ id: 2, op: "release", lock: 1 });
+  const ear = new Ear();
+  acquire(next.open(ear, undefined, { access: OPEN_ACCESS })!, 1);
+  await bench.settle();
+  deepEqual(ear.heard, []);
+  await bench.at(bench.nowMs + 6_000);
+  deepEqual(ear.heard, ["granted"]);
+});
+
 const LAST_WORDS = {
   "releases it": "released",
   "releases all": "released-all",
