@@ -87,7 +87,7 @@ export const LIMIT_RULES = {
   idempotencyKeysMax: [10_000, 0, COUNT_MAX, "keys remembered of HTTP requests whose locks have ended"],
   /** Event streams, including those that can be resumed; a further one is answered by `LIMIT` [H-20]. */
   eventStreamsMax: [256, 0, COUNT_MAX, "streams of events"],
-  /** Most recent events that are remembered for a stream; 0 = none [H-16]. */
+  /** Most recent events that are remembered for a stream; a long one counts as several; 0 = none [H-16]. */
   eventReplayMax: [256, 0, COUNT_MAX, "events remembered for a stream; by default fewer below 4 GB"],
   /** How long a stream without a reader can be resumed, in milliseconds; 0 = not at all [H-16]. */
   eventReplayMs: [10_000, 0, WAIT_MS_MAX, "time in which a stream of events can be gone on with"],
