@@ -185,7 +185,7 @@ export function spareConnections(limit: number): number {
  * Heap for each name of a lock or wait, in bytes: 6,000 with all texts that a request may have, on etcd
  * 9,000, and room for the rest of the daemon.
  */
-const LOCK_BYTES = { directory: 8_192, etcd: 16_384 };
+export const LOCK_BYTES = { directory: 8_192, etcd: 16_384 };
 /** The part of V8's limit that only young objects can have, in bytes. */
 const YOUNG_BYTES = 96 * 2 ** 20;
 /** The greatest part of the memory that a heap may fill: connections need the rest. */

@@ -461,16 +461,22 @@ export interface LockTableLimits {
   readonly locksMax?: number;
 }
 
-/** Returns a refusal if the session may not have one more request; `used`: the names of all sessions. */
+/**
+ * Returns a refusal if the session may not have one more request. `used`: the names of all sessions;
+ * `reserved`: how many of these each account has left at earlier daemons.
+ */
 export function refuseLock(
   session: { readonly names: number; readonly account: string },
   wanted: Acquire,
   { locksPerSessionMax }: LockTableLimits,
   used: Shares,
+  reserved?: ReadonlyMap<string, number>,
 ): Fault | undefined {
   const refusal = used.refusal(session.account, wanted.names.length);
   if (refusal) {
-    return { code: "LIMIT", message: `Cannot lock ${wanted.names[0]}: of locks and waits ${refusal}` };
+    const left = reserved?.get(session.account);
+    const hint = left ? `; ${left} are kept for its sessions from before a restart` : "";
+    return { code: "LIMIT", message: `Cannot lock ${wanted.names[0]}: of locks and waits ${refusal}${hint}` };
   }
   if (session.names + wanted.names.length <= locksPerSessionMax) return undefined;
   const fault = `its session has locked or waits for ${session.names} names and slots`;

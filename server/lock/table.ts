@@ -145,6 +145,8 @@ export class LockTable {
   readonly #shares: Shares;
   /** The same, counted for each lock and wait. */
   readonly #used: Shares;
+  /** How many of those are for sessions that an earlier daemon had; see {@link reserve}. */
+  protected readonly reserved: Map<string, number> = new Map();
   /** How many slots are in use of each name that has any but the first. */
   readonly #slotted = new Map<string, number>();
   /** The number of promotions in the present turn, and the time of that turn. */
@@ -197,6 +199,16 @@ export class LockTable {
     }
     const areMany = touched.size > MANY_NAMES;
     for (const resource of touched) this.#resettle(resource, now, NOTHING, areMany);
+  }
+
+  /** Sets how much of an account's share of `locksMax` is kept for sessions that it may resume. */
+  protected reserve(account: string, count: number): void {
+    const change = count - (this.reserved.get(account) ?? 0);
+    if (change < 0) this.#used.add(account, change);
+    // One by one: only what is above the share leaves the room to others.
+    for (let added = 0; added < change; added++) this.#used.addPromised(account);
+    if (count > 0) this.reserved.set(account, count);
+    else this.reserved.delete(account);
   }
 
   /** Called when a request has begun to wait, was granted, has changed or has ended. */
@@ -315,7 +327,7 @@ export class LockTable {
     }
     if (id <= session.highestId || session.conversions.has(id)) return this.#repeat(session, wanted);
     session.highestId = id;
-    const refusal = refuseLock(session, wanted, this.#limits, this.#used) ??
+    const refusal = refuseLock(session, wanted, this.#limits, this.#used, this.reserved) ??
       this.#refuseNames(session, names) ??
       refuseSlots(this.resources, wanted, (name) => this.#slotted.has(name));
     if (refusal) return this.#answers.refused(sessionId, id, refusal);

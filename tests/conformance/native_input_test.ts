@@ -163,12 +163,13 @@ input(
       (_, at) => `{"id":${2 + at},"op":"${at < 99 ? "ping" : "bye"}"}`,
     );
     const frames = requests.map((text) => ({ opcode: OPCODE.text, payload: ENCODER.encode(text) }));
-    await socket.write(joined(frames));
-    equal((await within("the end of the session", socket.hearToEnd())).status, 1000);
     const ping = { opcode: OPCODE.ping, payload: new Uint8Array(125) };
     const close = { opcode: OPCODE.close, payload: new Uint8Array(0) };
-    // More than the daemon has read at once.
-    await socket.write(joined([...Array<WebSocketFrame>(2_000).fill(ping), close]));
+    // More than the daemon has read at once. Made before the bye, after which it waits for one second only.
+    const rest = joined([...Array<WebSocketFrame>(2_000).fill(ping), close]);
+    await socket.write(joined(frames));
+    equal((await within("the end of the session", socket.hearToEnd())).status, 1000);
+    await socket.write(rest);
     equal(await within("the end of the connection", socket.hear()), undefined);
   },
 );

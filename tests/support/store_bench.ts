@@ -9,7 +9,7 @@ import { deepEqual, equal, ok } from "node:assert/strict";
 import type { FileCalls } from "../../ffi/file_calls.ts";
 import { Libc } from "../../ffi/libc.ts";
 import type { Mode } from "../../client/protocol/modes.ts";
-import type { Effect, Fenced, Granted, SessionId } from "../../server/lock/commands.ts";
+import type { Acquire, Effect, Fenced, Granted, SessionId } from "../../server/lock/commands.ts";
 import { checkInvariants } from "../../server/lock/table_check.ts";
 import { DirectoryStore } from "../../server/store/directory/directory_store.ts";
 import { PRIVATE_DIRECTORY } from "../../server/store/directory/lock_files.ts";
@@ -24,6 +24,7 @@ export interface BenchOptions {
   readonly keepFiles?: boolean;
   readonly sole?: boolean;
   readonly lockFilesMax?: number;
+  readonly locksMax?: number;
   readonly idleFilesMax?: number;
   readonly queueLengthMax?: number;
   /** Keeps a journal of its sessions with a grace. */
@@ -50,6 +51,7 @@ export interface BenchAcquire {
   readonly graceMs?: number;
   /** The account of its session, if it is new. By default all have the same. */
   readonly account?: string;
+  readonly terms?: Pick<Acquire, "reason" | "ttlMs">;
 }
 
 /** 2026-06-01T00:00:00Z, where the clocks of a bench begin. */
@@ -163,6 +165,7 @@ export class BenchDaemon {
       waitersPerSessionMax: 10_000,
       queueLengthMax: options.queueLengthMax ?? 10_000,
       lockFilesMax: options.lockFilesMax ?? 1_000,
+      locksMax: options.locksMax ?? Infinity,
       idleFilesMax: options.idleFilesMax ?? 100,
     };
     const effects = (effect: Effect) => this.effects.push(effect);
@@ -196,7 +199,7 @@ export class BenchDaemon {
   acquire(request: number, mode: Mode, wanted: BenchAcquire = {}): Effect | undefined {
     const { name = "x", waitMs = 0, session = "s", graceMs = 0, account } = wanted;
     this.#open(session, graceMs, account);
-    const asked = { session: session as SessionId, request, names: [name], mode, waitMs };
+    const asked = { session: session as SessionId, request, names: [name], mode, waitMs, ...wanted.terms };
     this.store.acquire(asked, this.#bench.nowMs);
     this.work();
     return this.answer(request, session);

@@ -47,6 +47,7 @@ import {
   type SavedRequest,
   type SessionJournals,
   type TakenSession,
+  type Weights,
 } from "./journal.ts";
 import type { HolderNote } from "./notes.ts";
 import { SavedSessions, type SavedSessionsOptions } from "./saved_sessions.ts";
@@ -112,6 +113,8 @@ export class DirectoryStore extends LockTable implements Store {
   #saved: SavedSessions | undefined;
   /** Sessions of dead daemons that are being continued, where that takes time. */
   readonly #continuing = new Set<SessionId>();
+  /** Those of them that have left their journals, and are not in the table yet. */
+  readonly #taken = new Set<TakenSession>();
   /** For each lock, the time limit of its last renewal that had to wait for the journal. */
   readonly #renewing = new WeakMap<LockRequest, Task>();
   readonly #reads = new WeakMap<SessionLocks, Reads>();
@@ -192,7 +195,17 @@ export class DirectoryStore extends LockTable implements Store {
     const requests = function* () {
       for (const { requests } of sessions.values()) yield* requests.values();
     };
-    this.#saved = new SavedSessions({ ...saving, clock: this.#clock, timers: this.#timers, requests });
+    const [clock, timers, onWeighed] = [this.#clock, this.#timers, this.#weighed.bind(this)];
+    this.#saved = new SavedSessions({ ...saving, clock, timers, requests, onWeighed });
+  }
+
+  #weighed(inJournals: Weights): void {
+    const weights = new Map(inJournals);
+    for (const { saved: { account = "" }, weight = 0 } of this.#taken) {
+      weights.set(account, (weights.get(account) ?? 0) + weight);
+    }
+    for (const account of this.reserved.keys()) if (!weights.has(account)) this.reserve(account, 0);
+    for (const [account, weight] of weights) this.reserve(account, weight);
   }
 
   override openSession(
@@ -283,7 +296,9 @@ export class DirectoryStore extends LockTable implements Store {
         return true;
       };
       if (!taken || !("saved" in taken) || !this.#arbiter.prepare) return proceed();
+      this.#taken.add(taken);
       this.#arbiter.prepare(id, taken, () => {
+        this.#taken.delete(taken);
         proceed();
         this.commit();
         return [...taken.requests.keys()].filter((request) => !this.repeats(id, request));
@@ -298,7 +313,7 @@ export class DirectoryStore extends LockTable implements Store {
    */
   #continue(
     id: SessionId,
-    { saved: { client, sinceMs, ...terms }, run, generations, requests, highestId }: TakenSession,
+    { saved: { client, sinceMs, ...terms }, run, generations, requests, highestId, weight = 0 }: TakenSession,
     done: (adopted: Adopted | Fault) => void,
   ): boolean {
     const now = this.#clock.now();
@@ -343,6 +358,7 @@ export class DirectoryStore extends LockTable implements Store {
       if (isContinued || !place) continue;
       lost.push({ lock: request, name: withoutSlot(place.name), token: place.token, reason: "store" });
     }
+    this.reserve(session.account, Math.max(0, (this.reserved.get(session.account) ?? 0) - weight));
     // Over HTTP the daemon chooses the ids, so none is sent again.
     if (!terms.countsTtl && !session.requests.has(highestId)) {
       session.highestId = highestId;

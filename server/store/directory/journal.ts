@@ -34,6 +34,7 @@ import type { ClientProfile, Party } from "../../../client/protocol/messages.ts"
 import type { Mode } from "../../../client/protocol/modes.ts";
 import { assert } from "../../base/assert.ts";
 import { type Clock, epochMsOf } from "../../base/clock.ts";
+import { LOCK_BYTES } from "../../base/limits.ts";
 import type { Acquire } from "../../lock/commands.ts";
 import { distinct, partyOf } from "../../lock/answers.ts";
 import type { Continued } from "../../lock/table.ts";
@@ -65,6 +66,9 @@ const KEPT_MS_MIN = 60_000;
  */
 const OVERDUE_MAX = MARK_SLOTS / 2;
 const OVERDUE_BYTES_MAX = 32 * 2 ** 20;
+/** Most heap for each name of a request and each character of its line, here or resumed, in bytes. */
+const NAME_BYTES = 2_048;
+const CHARACTER_BYTES = 4;
 /** Up to which difference a wall clock was not set, but read at another moment, in milliseconds. */
 const CLOCK_READ_MS = 10;
 /** The same for the clock of a file server, whose times of files go in steps. */
@@ -146,7 +150,12 @@ export interface TakenSession {
   readonly requests: ReadonlyMap<number, SavedRequest>;
   /** The highest id of its acquires, including those that have ended; 0: none. */
   readonly highestId: number;
+  /** See {@link weightOf}; absent if it was not counted. */
+  readonly weight?: number;
 }
+
+/** For each account, how many locks its sessions in the journals of dead daemons count for. */
+export type Weights = ReadonlyMap<string, number>;
 
 /** Returns the changes that write a session down. */
 export function entriesOf(id: string, { saved, requests, highestId }: TakenSession): Entry[] {
@@ -213,8 +222,11 @@ export interface SessionJournals {
    * without them if the journals cannot be read by then.
    */
   left(done: (left: LeftNames) => void): void;
-  /** Deletes the journals to which no client can come back. */
-  tidy(): void;
+  /**
+   * Deletes the journals to which no client can come back. Calls `done` with what stays in memory, within the
+   * call or later.
+   */
+  tidy(done: (weights: Weights) => void): void;
   /** Leaves the journal of this daemon to others; `isEmpty`: there is nothing in it for them. */
   close(isEmpty: boolean): void;
 }
@@ -244,6 +256,21 @@ interface DeadSession {
   saved: SavedSession;
   readonly requests: Map<number, SavedRequest>;
   highestId: number;
+  weight?: number;
+}
+
+/**
+ * Returns for how many locks of `locksMax` a session counts until it is resumed ([P-92]). Locks with short
+ * texts count as a third: a client that died with its daemon needs room to take them anew.
+ */
+function weightOf({ requests }: DeadSession): number {
+  let weight = 0;
+  for (const request of requests.values()) {
+    const names = request.wanted.names.length;
+    const bytes = names * NAME_BYTES + JSON.stringify(request).length * CHARACTER_BYTES;
+    weight += Math.min(names, bytes / LOCK_BYTES.directory);
+  }
+  return Math.ceil(weight);
 }
 
 type IsProven = (saved: SavedSession, id: string) => boolean;
@@ -598,7 +625,7 @@ export class Journals implements SessionJournals {
       if (!journal) continue;
       if (!this.#read(journal) && !this.#isOverdue(journal)) return undefined;
       if (!this.#isOverdue(journal)) awaited.push(journal);
-      else if (this.#living(journal).next().done) this.#remove(journal);
+      else if (this.#living(journal.sessions.values()).next().done) this.#remove(journal);
       else {
         overdue.push(journal);
         // Before the next one is read: all together may not fit into the memory.
@@ -616,7 +643,7 @@ export class Journals implements SessionJournals {
     while (isLarge() || overdue.length > OVERDUE_MAX) {
       overdue.sort(isLarge() ? (a, b) => a.bytes - b.bytes : (a, b) => b.deadMs - a.deadMs);
       const journal = overdue.pop() as DeadJournal;
-      const locks = [...this.#living(journal)].length;
+      const locks = [...this.#living(journal.sessions.values())].length;
       if (this.#remove(journal)) this.onDropped?.(locks);
     }
   }
@@ -707,12 +734,12 @@ export class Journals implements SessionJournals {
     return this.#clock.now() >= deadMs + Math.max(2 * graceMs, KEPT_MS_MIN);
   }
 
-  /** Yields the locks of a journal that have a `ttl` which is not over. */
-  #living({ sessions }: DeadJournal): IteratorObject<SavedRequest> {
+  /** Yields the locks of sessions that have a `ttl` which is not over. */
+  #living(sessions: Iterable<DeadSession>): IteratorObject<SavedRequest> {
     const wallMs = this.#clock.wallMs();
     const lives = ({ endsMs, places }: SavedRequest) =>
       places[0]?.token !== 0 && endsMs !== null && endsMs > wallMs;
-    return sessions.values().flatMap(({ requests }) => requests.values()).filter(lives);
+    return Iterator.from(sessions).flatMap(({ requests }) => requests.values()).filter(lives);
   }
 
   /**
@@ -880,8 +907,19 @@ export class Journals implements SessionJournals {
     }
   }
 
-  tidy(): void {
+  tidy(done: (weights: Weights) => void): void {
     this.#all();
+    const weights = new Map<string, number>();
+    for (const journal of this.#dead.values()) {
+      const isOverdue = this.#isOverdue(journal);
+      for (const [id, session] of journal.sessions) {
+        const { account = "" } = session.saved;
+        // The journal may stay for a year, for the `ttl` of another session.
+        if (isOverdue && this.#living([session]).next().done) this.#readLines(journal, lineOf([id, null]));
+        else weights.set(account, (weights.get(account) ?? 0) + (session.weight ??= weightOf(session)));
+      }
+    }
+    done(weights);
   }
 
   /** Returns the sessions that were taken, or why none can be now. */

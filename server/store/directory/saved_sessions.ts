@@ -15,7 +15,15 @@ import type { SessionId, SessionTerms } from "../../lock/commands.ts";
 import { PRIVATE_DIRECTORY } from "./lock_files.ts";
 import type { LockRequest } from "../../lock/request.ts";
 import type { LeftNames } from "../store.ts";
-import type { Asker, Entry, SavedRequest, SavedSession, SessionJournals, TakenSession } from "./journal.ts";
+import type {
+  Asker,
+  Entry,
+  SavedRequest,
+  SavedSession,
+  SessionJournals,
+  TakenSession,
+  Weights,
+} from "./journal.ts";
 
 /** What saved sessions need. */
 export interface SavedSessionsOptions {
@@ -25,6 +33,8 @@ export interface SavedSessionsOptions {
   readonly timers: Timers;
   /** Lists all locks and waits of the daemon. */
   readonly requests: () => Iterable<LockRequest>;
+  /** Called at the start, and whenever the journals of dead daemons were looked at again. */
+  readonly onWeighed: (weights: Weights) => void;
 }
 
 /** Length of the secret of a directory, in bytes. */
@@ -33,6 +43,8 @@ const SECRET_BYTES = 32;
 const REPAIR_INTERVAL_MS = 1_000;
 /** How often the journals of dead daemons are looked at, in milliseconds. */
 const TIDY_INTERVAL_MS = 60_000;
+/** The same while their sessions take from the shares of clients. */
+const WEIGH_INTERVAL_MS = 5_000;
 /** How many requests go into the next journal in one turn, and the delay until the next ones, in ms. */
 const COPIED_AT_ONCE = 256;
 const COPIED_EVERY_MS = 1;
@@ -117,6 +129,8 @@ export class SavedSessions {
   #uncopied: LockRequest[] | undefined;
   readonly #copy: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#copySome(now) };
   #tidyMs = 0;
+  readonly #weigh: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#tidy(now) };
+  #isClosed = false;
   /** The wall clock at monotonic zero by which the journal has its times, in milliseconds since 1970. */
   #epochMs: number;
 
@@ -126,6 +140,7 @@ export class SavedSessions {
     options.journals.onFailed = (error, { isFirst }) =>
       this.#failed(error, { isFirst, repairMs: this.#repair.dueMs });
     this.#write(() => options.journals.replace([]));
+    this.#tidy(options.clock.now());
   }
 
   /** Says so while the journal cannot be written. */
@@ -203,10 +218,7 @@ export class SavedSessions {
     this.#changed.clear();
     const { clock, journals } = this.#options;
     const now = clock.now();
-    if (now >= this.#tidyMs) {
-      this.#tidyMs = now + TIDY_INTERVAL_MS;
-      journals.tidy();
-    }
+    if (now >= this.#tidyMs) this.#tidy(now);
     this.#epochMs = epochMs;
     if (dueMs !== Infinity) {
       // What the old journal has must stay true until then.
@@ -220,6 +232,15 @@ export class SavedSessions {
       }
       journals.append(entries);
       if (journals.isLong) this.#beginNext(now);
+    });
+  }
+
+  #tidy(now: number): void {
+    const { journals, timers, clock, onWeighed } = this.#options;
+    this.#tidyMs = now + TIDY_INTERVAL_MS;
+    journals.tidy((weights) => {
+      onWeighed(weights);
+      if (weights.size > 0 && !this.#isClosed) timers.set(this.#weigh, clock.now() + WEIGH_INTERVAL_MS);
     });
   }
 
@@ -301,12 +322,13 @@ export class SavedSessions {
     if (this.#repair.dueMs !== Infinity) timers.set(this.#repair, 0);
     this.commit();
     journals.onFailed = () => {};
-    for (const task of [this.#repair, this.#copy]) timers.set(task, Infinity);
+    this.#isClosed = true;
+    for (const task of [this.#repair, this.#copy, this.#weigh]) timers.set(task, Infinity);
     journals.close(!isTaking && this.#all().length === 0);
   }
 
   #note(request: LockRequest, entries: Entry[]): void {
-    const { session: { id, client }, state } = request;
+    const { session: { id, client, account }, state } = request;
     let session = this.#sessions.get(id);
     if (state === "ended" || request.isKept) {
       // The end of a session is that of its locks.
@@ -325,7 +347,7 @@ export class SavedSessions {
     }
     if (request.graceMs === 0 || state === "admitting") return;
     if (!session) {
-      const saved = { client, graceMs: 0, sinceMs: 0 };
+      const saved = { client, account, graceMs: 0, sinceMs: 0 };
       this.#sessions.set(id, session = { saved, isSaved: false, endedId: 0 });
     }
     if (!session.isSaved) entries.push(...beginningOf(id, session));
@@ -337,7 +359,8 @@ export class SavedSessions {
   #noteKept(request: LockRequest, entries: Entry[]): void {
     const id = `${request.session.id}.${request.id}`;
     if (request.state === "ended") return void entries.push([id, null]);
-    entries.push([id, null, { client: request.session.client, graceMs: 0, sinceMs: 0 }]);
+    const { client, account } = request.session;
+    entries.push([id, null, { client, account, graceMs: 0, sinceMs: 0 }]);
     const { wanted: { owner: _former, ...wanted }, ...saved } = savedRequest(
       request,
       epochMsOf(this.#options.clock),

@@ -14,7 +14,7 @@ import type { Mode } from "../../../../client/protocol/modes.ts";
 import { assert } from "../../../base/assert.ts";
 import type { Clock } from "../../../base/clock.ts";
 import type { LeftNames } from "../../store.ts";
-import type { Asker, Entry, TakenSession } from "../journal.ts";
+import type { Asker, Entry, TakenSession, Weights } from "../journal.ts";
 import { fnv1a } from "../record.ts";
 
 /** One operation for a worker. */
@@ -86,7 +86,7 @@ export type Operation =
   | { readonly op: "find"; readonly sessions: readonly string[]; readonly isTaken: boolean }
   /** Read the locks of dead daemons to which clients may come back. */
   | { readonly op: "left" }
-  /** Delete the journals to which no client can come back. */
+  /** Delete the journals to which no client can come back, and weigh the others. */
   | { readonly op: "tidy" }
   /** Close the journal, and delete it if it `isEmpty`. */
   | { readonly op: "leave"; readonly isEmpty: boolean }
@@ -117,6 +117,7 @@ export type Answer =
   | { readonly type: "found"; readonly sessions: ReadonlyMap<string, TakenSession | Fault> }
   | { readonly type: "broken"; readonly left: readonly Party[] | Fault }
   | { readonly type: "left"; readonly left: LeftNames }
+  | { readonly type: "tidied"; readonly weights: Weights }
   | { readonly type: "done" };
 
 /**

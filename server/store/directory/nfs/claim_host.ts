@@ -134,9 +134,11 @@ export class ClaimHost {
         return this.#find(operation);
       case "left":
         return this.#left();
-      case "tidy":
-        this.#journals.tidy();
-        return DONE;
+      case "tidy": {
+        let answer = DONE;
+        this.#journals.tidy((weights) => answer = { type: "tidied", weights });
+        return answer;
+      }
       case "leave":
         this.#journals.close(operation.isEmpty);
         return DONE;

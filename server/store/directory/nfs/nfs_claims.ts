@@ -46,7 +46,7 @@ import {
   type Verdict,
 } from "../claims.ts";
 import type { LeftNames } from "../../store.ts";
-import type { Asker, Entry, SavedSession, SessionJournals, TakenSession } from "../journal.ts";
+import type { Asker, Entry, SavedSession, SessionJournals, TakenSession, Weights } from "../journal.ts";
 import { type Belief, silenceMsMax } from "./belief.ts";
 import { type Answer, type Answered, type Courier, Lanes, type Operation } from "./calls.ts";
 
@@ -892,8 +892,10 @@ class RemoteJournals implements SessionJournals {
     });
   }
 
-  tidy(): void {
-    this.#lanes.send(COMMON_LANE, { op: "tidy" });
+  tidy(done: (weights: Weights) => void): void {
+    this.#lanes.send(COMMON_LANE, { op: "tidy" }, (answer) => {
+      if (answer.type === "tidied") done(answer.weights);
+    });
   }
 
   close(isEmpty: boolean): void {

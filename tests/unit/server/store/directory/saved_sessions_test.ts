@@ -1,5 +1,5 @@
 // What the next daemon of a directory makes of the journal of one that has ended.
-import { deepEqual, equal, ok, throws } from "node:assert/strict";
+import { deepEqual, equal, match, ok, throws } from "node:assert/strict";
 import { existsSync } from "node:fs";
 import { ERRNO } from "../../../../../ffi/errno.ts";
 import { emptyStatus, type FileCalls, LOCK_TO_END, LOCK_WRITE } from "../../../../../ffi/file_calls.ts";
@@ -25,6 +25,7 @@ import { convert, GRACE_MS, GRACED, said, waited } from "../../../../support/mar
 import {
   BENCH_LEASE_MS,
   BENCH_START_MS,
+  type BenchAcquire,
   type BenchDaemon,
   type BenchOptions,
   StoreBench,
@@ -223,6 +224,68 @@ onEach("[P-91] names that continue above the share of their client leave room fo
   for (let lock = 1; lock <= 7; lock++) other.grant(lock, "EX", { name: `b${lock}` });
   deepEqual(other.adopt("g")?.lost, []);
   other.grant(1, "EX", { session: "ana", account: "ana" });
+});
+
+/** Takes locks in a new session until that is refused, and returns their number. */
+function hoard(daemon: BenchDaemon, session: string, wanted: BenchAcquire = {}): number {
+  daemon.work();
+  for (let count = 0;; count++) {
+    const answer = daemon.acquire(count + 1, "NL", { ...GRACED, account: "eve", session, ...wanted });
+    if (answer?.type === "granted") continue;
+    match(answer?.type === "refused" ? answer.message : "", /its share of locksMax/);
+    return count;
+  }
+}
+const LONG = { terms: { reason: "long".repeat(400) } };
+
+onEach("[P-92] locks that a client leaves behind count in its share, after each restart", (saves) => {
+  using bench = new StoreBench();
+  const counts = [0, 1, 2].map((restart) => {
+    bench.daemons.at(-1)?.kill();
+    return hoard(bench.daemon({ ...saves, locksMax: 40 }), `e${restart}`, LONG);
+  });
+  deepEqual(counts, [31, 0, 0]);
+  const daemon = bench.daemons[2]!;
+  match(JSON.stringify(daemon.answer(1, "e2")), /31 are kept for its sessions from before a restart/);
+  equal(hoard(daemon, "a", { account: "ana" }), 7);
+  daemon.end("a");
+  deepEqual(daemon.adopt("e0")?.lost, []);
+  daemon.release(1, "e0");
+  equal(hoard(daemon, "e3"), 1, "resumed locks count once");
+});
+
+onEach("[P-92] a client that died with its daemon has room for most of its plain locks at once", (saves) => {
+  using bench = new StoreBench();
+  const one = bench.daemon({ ...saves, locksMax: 40 });
+  equal(hoard(one, "e0"), 31);
+  one.kill();
+  equal(hoard(bench.daemon({ ...saves, locksMax: 40 }), "e1"), 20);
+});
+
+onEach("[P-92] a share is whole again when its sessions are over, or resumed elsewhere", (saves) => {
+  for (const how of ["over", "over beside a long ttl", "resumed"]) {
+    using bench = new StoreBench();
+    const one = bench.daemon({ ...saves, locksMax: 40 });
+    hoard(one, "e0", LONG);
+    const hasTtl = how === "over beside a long ttl";
+    if (hasTtl) one.grant(1, "EX", { ...GRACED, name: "y", terms: { ttlMs: LIFE_MS_MAX } });
+    one.kill();
+    const next = bench.daemon({ ...saves, locksMax: 40 });
+    equal(hoard(next, "e1"), 0, how);
+    if (how === "resumed") ok(bench.daemon(saves).adopt("e0"));
+    bench.nowMs += how === "resumed" ? 5_000 : 60_000;
+    bench.pass(1);
+    equal(hoard(next, "e2"), hasTtl ? 30 : 31, how);
+    deepEqual(["e0", "g"].filter((id) => next.adopt(id)), hasTtl ? ["g"] : [], how);
+  }
+});
+
+onEach("[P-92] what a larger daemon has left of one client leaves room for others", (saves) => {
+  using bench = new StoreBench();
+  const one = bench.daemon({ ...saves, locksMax: 100 });
+  hoard(one, "e0", LONG);
+  one.kill();
+  equal(hoard(bench.daemon({ ...saves, locksMax: 40 }), "a", { account: "ana" }), 7);
 });
 
 Deno.test("[I-12] a continued lock does not write over the mark of a daemon whose journal is missing", () => {
