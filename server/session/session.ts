@@ -77,8 +77,11 @@ export class Session implements Timed {
   readonly lost: LostLock[] = [];
   /** The ids of its unanswered commands for which a drain waits. */
   readonly owed = new Set<number>();
-  /** Whether a drain waits for nothing but these: it would never end for a client that goes on asking. */
-  isParting = false;
+  /**
+   * Until when a drain waits for these, once it waits for nothing else; Infinity before. No more are added
+   * then: it would never end for a client that goes on asking.
+   */
+  owedUntilMs = Infinity;
   stage: SessionStage = "open";
   /** Why it was ended, if its client did not ask for that. */
   endedWhy: string | undefined = undefined;
@@ -138,7 +141,7 @@ export class Session implements Timed {
 
   /** Lets a drain wait for the answer to a request. */
   owe(request: number): void {
-    if (!this.isParting) this.owed.add(request);
+    if (this.owedUntilMs === Infinity) this.owed.add(request);
   }
 
   /**

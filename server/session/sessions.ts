@@ -72,6 +72,11 @@ const BRIEF_SHARE = 1 / 2;
 const REFUSED_PER_TURN = 5_000;
 /** A drain looks at this many sessions per millisecond at most, on average. */
 const LOOKED_AT_PER_MS = 100;
+/**
+ * How long a drain waits for the answers of a session without locks, in milliseconds: longer than etcd may
+ * take. Those for a client that does not read are never made.
+ */
+const OWED_MS = 7_000;
 
 export class Sessions {
   readonly store: Store;
@@ -536,17 +541,27 @@ export class Sessions {
         continue;
       }
       const isToStay = this.staysToTheEnd(session);
-      session.isParting = this.#usedBy(session) === 0 && !isToStay;
       const isNext = whom === "idle"
-        ? session.isParting && session.owed.size === 0
+        ? this.#isDone(session, { isIdle: this.#usedBy(session) === 0 && !isToStay })
         : whom === "all" || !isUnconnected(session);
       if (isNext) this.#part(session);
       // A guest's own daemon may not come back.
       else if (!isToStay || (this.#guests.has(session) && this.#usedBy(session) > 0)) remaining++;
     }
-    for (const visitor of visitors) visitor.isParting = remaining === 0;
     // The break or kick of a visitor may have ended the last lock.
-    return remaining + visitors.filter(({ owed }) => owed.size > 0).length;
+    const awaited = visitors.filter((visitor) => !this.#isDone(visitor, { isIdle: remaining === 0 }));
+    return remaining || awaited.length;
+  }
+
+  /** Whether a drain need not wait for a session any more. `isIdle`: it waits for answers at most. */
+  #isDone(session: Session, { isIdle }: { readonly isIdle: boolean }): boolean {
+    const now = this.clock.now();
+    const untilMs = session.owedUntilMs = isIdle ? Math.min(session.owedUntilMs, now + OWED_MS) : Infinity;
+    if (!isIdle) return false;
+    if (session.owed.size === 0 || now >= untilMs) return true;
+    const look = this.#nextLook;
+    if (look.heapIndex === -1 || untilMs < look.dueMs) this.#options.timers.set(look, untilMs);
+    return false;
   }
 
   /** Throws an AssertionError when an invariant of the header is broken. */

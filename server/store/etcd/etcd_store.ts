@@ -713,28 +713,33 @@ export class EtcdStore implements Store {
     { stays, released: kept = 0, hasDied = false }: Spared = {},
   ): void {
     const reply = this.#owe({ session, request }, "release all");
-    const locks = [...this.#sessions.all.get(session)?.requests.values() ?? []]
-      .filter(({ state, id }) => state === "held" && (hasDied || id < request));
-    // What an earlier one of these commands releases is only waited for: a client may send thousands.
-    const earlier = new Set(locks.map(({ releasedWithAll }) => releasedWithAll));
-    const rest = locks.filter(({ releasedWithAll }) => !releasedWithAll);
-    const { held = [], spared = [] } = Object.groupBy(rest, ({ id }) => stays?.(id) ? "spared" : "held");
-    // The notes that others are kept. One promise for all: each copy of this command spares every lock.
-    const noted = spared[0]?.session.pending;
+    const holder = this.#sessions.all.get(session);
+    const held: LocalRequest[] = [];
+    // A client may send thousands of these, so none keeps anything for the locks that it does not release.
+    // No closure here may use `stays`: it would live as long as `release`.
+    let [earlier, noted]: (Promise<unknown> | undefined)[] = [];
+    for (const lock of holder?.requests.values() ?? []) {
+      if (lock.state !== "held" || (!hasDied && lock.id >= request)) continue;
+      if (lock.isReleasedWithAll) earlier = lock.session.releasingAll;
+      // The notes that others are kept.
+      else if (stays?.(lock.id)) noted = lock.session.pending;
+      else held.push(lock);
+    }
     const release = async () => {
       const groups: Promise<number>[] = [];
       for (const locks of this.#grouped(held)) {
         groups.push(this.#freeTogether(locks, { last: groups.at(-RELEASES_MAX), hasDied }));
       }
       const released = await Promise.all(groups);
-      await Promise.all([noted, ...earlier]);
+      await Promise.all([noted, earlier]);
       const count = released.reduce((sum, each) => sum + each, kept);
       const ended = held.map(({ id }) => id);
       this.#giveEnd(reply, { type: "released-all", session, request, locks: count, ended });
     };
     const released = this.#work.run(release());
     this.#countUntil(reply, released);
-    for (const lock of held) [lock.releasedWithAll, lock.isGivenUp] = [released, true];
+    for (const lock of held) lock.isReleasedWithAll = lock.isGivenUp = true;
+    if (holder && held.length > 0) holder.releasingAll = holder.releasingAll.then(() => released);
   }
 
   /** Divides locks into groups whose keys one transaction can delete. */

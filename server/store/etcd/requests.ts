@@ -75,8 +75,8 @@ export class LocalRequest implements Timed {
   isGivenUp = false;
   /** Whether it is being released or withdrawn: changes in the cluster are then ignored. */
   isLeaving = false;
-  /** The work of the `releaseAll` that releases it. */
-  releasedWithAll: Promise<unknown> | undefined = undefined;
+  /** Whether a `releaseAll` releases it. */
+  isReleasedWithAll = false;
   /** The answer if etcd does not say in time whether the request was withdrawn. */
   refusal: Effect | undefined = undefined;
   /** The revision at which its waits were created. */

@@ -105,6 +105,8 @@ export class EtcdSession {
   ended: Promise<Fault | undefined> | undefined;
   /** Resolves when all its reads are answered that etcd let through so far. */
   reading: Promise<void> = Promise.resolve();
+  /** Resolves when each `releaseAll` so far has released its locks. */
+  releasingAll: Promise<void> = Promise.resolve();
   /** Its commands that are neither answered nor wait for locks of others. */
   readonly unanswered = new Set<Reply | LocalRequest>();
   /** The converts among them, by their ids and by their locks: earlier commands for these come first. */

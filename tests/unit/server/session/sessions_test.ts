@@ -1073,6 +1073,19 @@ for (const isVisit of [false, true]) {
     session.do({ id: 2, op: "who", name: "x" });
     equal(daemon.isDrained(), true);
   });
+
+  Deno.test(`[P-51] a drain waits 7 s for a ${isVisit ? "visitor" : "client"} that takes no answer`, () => {
+    using bench = new SessionBench();
+    const { sessions, timers } = bench;
+    if (isVisit) sessions.drain(30_000);
+    sessions.open(new Ear(), undefined, { access: OPEN_ACCESS, isVisit })!.owe(1);
+    sessions.drain(30_000);
+    equal(sessions.isDrained(), false);
+    bench.pass(6_999);
+    deepEqual([sessions.isDrained(), timers.nextMs()], [false, bench.nowMs + 1]);
+    bench.pass(1);
+    equal(sessions.isDrained(), true);
+  });
 }
 
 Deno.test("[I-18] [P-100] a session goes on elsewhere if its daemon ends before its release is answered", async () => {

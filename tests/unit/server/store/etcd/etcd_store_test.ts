@@ -1289,9 +1289,15 @@ Deno.test("[P-86] EtcdStore sends one convert of a client at a time that a crowd
   equal(stage.effects.filter((effect) => effect.type === "refused" && effect.code === "BUSY").length, 50);
 });
 
-Deno.test("[P-86] EtcdStore keeps little for a releaseAll that spares many busy locks, as each copy does", async () => {
-  // In a process of its own, which can collect its garbage.
-  const program = `
+const RELEASES_OF_ALL = {
+  "spares many busy locks, as each copy does": "2_000 + copy, 0, { stays: () => true }",
+  "is told of many waits": "2_000 + copy, 0, { stays: [].includes.bind([...Array(5_000).keys()]) }",
+  "follows many others, of which each releases one lock": "2 + copy",
+};
+for (const [what, parameters] of Object.entries(RELEASES_OF_ALL)) {
+  Deno.test(`[P-86] EtcdStore keeps little for a releaseAll that ${what}`, async () => {
+    // In a process of its own, which can collect its garbage.
+    const program = `
     import { FakeEtcdStage } from "${import.meta.resolve("../../../../support/store_stage.ts")}";
     await using stage = new FakeEtcdStage({ daemons: 1 });
     const [store, session] = [stage.stores[0], "a"];
@@ -1303,15 +1309,16 @@ Deno.test("[P-86] EtcdStore keeps little for a releaseAll that spares many busy 
     await stage.settle();
     for (let lock = 1; lock <= 500; lock++) store.renew({ session, request: 500 + lock, lock });
     const before = used();
-    for (let copy = 0; copy < 1_000; copy++) store.releaseAll(session, 2_000 + copy, 0, { stays: () => true });
+    for (let copy = 0; copy < 1_000; copy++) store.releaseAll(session, ${parameters});
     for (let turn = 0; turn < 10; turn++) await null;
     console.log(String(used() - before));
     await stage.settle();`;
-  const args = ["eval", "--quiet", "--v8-flags=--expose-gc", program];
-  const { stdout, stderr } = await new Deno.Command(Deno.execPath(), { args, stdin: "null" }).output();
-  const bytes = new TextDecoder().decode(stdout);
-  ok(parseInt(bytes) < 10_000_000, `kept: ${bytes}${new TextDecoder().decode(stderr)}`);
-});
+    const args = ["eval", "--quiet", "--v8-flags=--expose-gc", program];
+    const { stdout, stderr } = await new Deno.Command(Deno.execPath(), { args, stdin: "null" }).output();
+    const bytes = new TextDecoder().decode(stdout);
+    ok(parseInt(bytes) < 10_000_000, `kept: ${bytes}${new TextDecoder().decode(stderr)}`);
+  });
+}
 
 Deno.test("[P-27] EtcdStore ends no wait early whose grant has to wait for a late lease", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
