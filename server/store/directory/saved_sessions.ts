@@ -41,10 +41,8 @@ export interface SavedSessionsOptions {
 const SECRET_BYTES = 32;
 /** How often a journal that could not be written is tried again, in milliseconds. */
 const REPAIR_INTERVAL_MS = 1_000;
-/** How often the journals of dead daemons are looked at, in milliseconds. */
-const TIDY_INTERVAL_MS = 60_000;
-/** The same while their sessions take from the shares of clients. */
-const WEIGH_INTERVAL_MS = 5_000;
+/** How often journals of dead daemons are looked for, while this one works or knows of some, in ms. */
+const TIDY_INTERVAL_MS = 5_000;
 /** How many requests go into the next journal in one turn, and the delay until the next ones, in ms. */
 const COPIED_AT_ONCE = 256;
 const COPIED_EVERY_MS = 1;
@@ -129,7 +127,7 @@ export class SavedSessions {
   #uncopied: LockRequest[] | undefined;
   readonly #copy: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#copySome(now) };
   #tidyMs = 0;
-  readonly #weigh: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#tidy(now) };
+  readonly #nextTidy: Task = { dueMs: Infinity, heapIndex: -1, run: () => this.#tidy() };
   #isClosed = false;
   /** The wall clock at monotonic zero by which the journal has its times, in milliseconds since 1970. */
   #epochMs: number;
@@ -140,7 +138,7 @@ export class SavedSessions {
     options.journals.onFailed = (error, { isFirst }) =>
       this.#failed(error, { isFirst, repairMs: this.#repair.dueMs });
     this.#write(() => options.journals.replace([]));
-    this.#tidy(options.clock.now());
+    this.#tidy();
   }
 
   /** Says so while the journal cannot be written. */
@@ -203,7 +201,11 @@ export class SavedSessions {
 
   /** Writes down all changes. Failures are logged: then new locks end with this daemon. */
   commit(): void {
-    const epochMs = epochMsOf(this.#options.clock);
+    const { clock, journals, timers } = this.#options;
+    const now = clock.now();
+    // Not within this call: a session may be on its way out of a journal.
+    if (now >= this.#tidyMs && !this.#isClosed) timers.set(this.#nextTidy, this.#tidyMs);
+    const epochMs = epochMsOf(clock);
     // The next daemon would end locks too early or too late by the times from before.
     const isClockSet = epochMs !== this.#epochMs;
     for (const session of isClockSet ? this.#sessions.values() : []) {
@@ -216,9 +218,6 @@ export class SavedSessions {
     const entries: Entry[] = this.#ended.splice(0).map((id) => [id, null]);
     for (const request of this.#changed) this.#note(request, entries);
     this.#changed.clear();
-    const { clock, journals } = this.#options;
-    const now = clock.now();
-    if (now >= this.#tidyMs) this.#tidy(now);
     this.#epochMs = epochMs;
     if (dueMs !== Infinity) {
       // What the old journal has must stay true until then.
@@ -235,12 +234,15 @@ export class SavedSessions {
     });
   }
 
-  #tidy(now: number): void {
+  #tidy(): void {
     const { journals, timers, clock, onWeighed } = this.#options;
-    this.#tidyMs = now + TIDY_INTERVAL_MS;
+    // One at a time: a file server may hang.
+    this.#tidyMs = Infinity;
     journals.tidy((weights) => {
+      if (this.#isClosed) return;
       onWeighed(weights);
-      if (weights.size > 0 && !this.#isClosed) timers.set(this.#weigh, clock.now() + WEIGH_INTERVAL_MS);
+      this.#tidyMs = clock.now() + TIDY_INTERVAL_MS;
+      if (weights.size > 0) timers.set(this.#nextTidy, this.#tidyMs);
     });
   }
 
@@ -316,14 +318,14 @@ export class SavedSessions {
   /** Leaves the journal to the next daemon. `isTaking`: it may have a session that is not open yet. */
   close({ isTaking }: { readonly isTaking: boolean }): void {
     const { timers, journals } = this.#options;
+    this.#isClosed = true;
     // Nothing is told any more.
     for (const request of this.#withheld.keys()) this.change(request);
     this.#withheld.clear();
     if (this.#repair.dueMs !== Infinity) timers.set(this.#repair, 0);
     this.commit();
     journals.onFailed = () => {};
-    this.#isClosed = true;
-    for (const task of [this.#repair, this.#copy, this.#weigh]) timers.set(task, Infinity);
+    for (const task of [this.#repair, this.#copy, this.#nextTidy]) timers.set(task, Infinity);
     journals.close(!isTaking && this.#all().length === 0);
   }
 

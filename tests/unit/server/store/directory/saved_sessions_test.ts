@@ -280,6 +280,17 @@ onEach("[P-92] a share is whole again when its sessions are over, or resumed els
   }
 });
 
+onEach("[P-92] a daemon that stood by counts what another one has left", (saves) => {
+  using bench = new StoreBench();
+  const limited = { ...saves, locksMax: 40 };
+  const [one, standby] = [bench.daemon(limited), bench.daemon(limited)];
+  standby.work();
+  hoard(one, "e0", LONG);
+  one.kill();
+  bench.pass(5_001);
+  equal(hoard(standby, "e1", { graceMs: 0 }), 0);
+});
+
 onEach("[P-92] what a larger daemon has left of one client leaves room for others", (saves) => {
   using bench = new StoreBench();
   const one = bench.daemon({ ...saves, locksMax: 100 });
@@ -889,6 +900,7 @@ Deno.test("[I-12] a name is free long after a death, though a session without a 
   for (let lock = 2; lock < 5; lock++) {
     bench.nowMs += 61_000;
     other.grant(lock, "EX", { ...GRACED, name: `${lock}` });
+    bench.pass(1);
   }
   equal(journals(bench).length, 1);
   other.release(1);
