@@ -52,6 +52,8 @@ export interface Wire {
    * never within the call: text lines rely on that.
    */
   answer(work: () => void): Promise<void>;
+  /** Repeats work in that share until it returns false, whether the peer reads or not; never in the call. */
+  inTurns(work: () => boolean): Promise<void>;
   /** Sends what is queued, then closes. `ended` is called in any case. */
   close(code: CloseCode): void;
   /**

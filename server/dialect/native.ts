@@ -27,6 +27,7 @@ import type {
 import { PROTOCOL_VERSION } from "../../client/protocol/version.ts";
 import { assertNever } from "../base/assert.ts";
 import { epochMsOf } from "../base/clock.ts";
+import type { Granted } from "../lock/commands.ts";
 import { type Access, isAccess } from "../session/access.ts";
 import type { Administration, AdministrationVerb, Administrator } from "../session/administration.ts";
 import type { Session, SessionListener } from "../session/session.ts";
@@ -51,6 +52,14 @@ export interface NativeOptions {
   readonly heartbeatMs: number;
 }
 
+/**
+ * Characters of values that the grants of one write may have before they are queued. A grant can take 200 KB,
+ * and one answer of the store can bring thousands, for which no request has paid with its time.
+ */
+const VALUES_AT_ONCE = 2_048;
+/** Characters of queued messages that are sent between two looks at the clock. */
+const QUEUED_AT_ONCE = 16_384;
+
 export class NativeConversation implements Conversation, SessionListener {
   readonly heartbeatMs: number;
   askMs: number;
@@ -61,6 +70,15 @@ export class NativeConversation implements Conversation, SessionListener {
   #resuming: PromiseWithResolvers<void> | undefined;
   #isOver = false;
   #byeAnswered: Promise<void> | undefined;
+  /** Grants that wait for a turn to be encoded, and the frames behind them, with the length of those. */
+  readonly #queue: (Granted | string)[] = [];
+  #queuedLength = 0;
+  /** Resolves when the queue is empty; undefined then. */
+  #sending: Promise<void> | undefined;
+  /** See {@link VALUES_AT_ONCE}. */
+  #valuesLength = 0;
+  /** Whether a request is being carried out that has had no grant yet: its turn pays for one. */
+  #isPaid = false;
 
   constructor(options: NativeOptions, wire: Wire) {
     this.heartbeatMs = this.askMs = options.heartbeatMs;
@@ -77,7 +95,7 @@ export class NativeConversation implements Conversation, SessionListener {
   }
 
   get backlog(): Promise<void> | undefined {
-    return this.#resuming?.promise ?? this.#session?.backlog;
+    return this.#resuming?.promise ?? this.#sending ?? this.#session?.backlog;
   }
 
   receive(frame: string): void {
@@ -96,7 +114,7 @@ export class NativeConversation implements Conversation, SessionListener {
 
   fail({ code, message }: Fault, close: CloseCode): void {
     this.#refuse(null, code, message);
-    this.#wire.close(close);
+    this.#close(close);
   }
 
   ping(): void {
@@ -109,27 +127,61 @@ export class NativeConversation implements Conversation, SessionListener {
   }
 
   lastAnswers(): Promise<void> | undefined {
-    return this.#byeAnswered ?? this.#session?.lastAnswers();
+    return this.#byeAnswered ?? this.#session?.lastAnswers()?.then(() => this.#sending) ?? this.#sending;
   }
 
   ended(): void {
     this.#isOver = true;
+    this.#queue.length = 0;
     this.#endResuming();
     this.#session?.leave(this);
     this.#session = undefined;
   }
 
   get unsentBytes(): number {
-    return this.#wire.unsentBytes;
+    return this.#wire.unsentBytes + this.#queuedLength;
   }
 
   answer(work: () => void): Promise<void> {
-    return this.#wire.answer(work);
+    return this.#sending?.then(() => this.answer(work)) ?? this.#wire.answer(work);
   }
 
   hear(effect: Effect | WatchEffect): void {
-    if (effect.type === "event") return this.#wire.send(eventFrame(effect));
-    this.#send(messageOf(effect, this.#options.sessions.store.guarantee));
+    if (effect.type === "event") return this.#sendFrame(eventFrame(effect));
+    if (effect.type !== "granted" || !this.#hasToWait(effect)) return this.#sendFrame(this.#encode(effect));
+    this.#queue.push(effect);
+    // Also to a client that does not read: only what is encoded counts for the limits of output.
+    this.#sending ??= this.#wire.inTurns(() => this.#sendQueued());
+  }
+
+  /** Counts the values of a grant, and returns whether it is queued. */
+  #hasToWait({ fenced }: Granted): boolean {
+    if (this.#sending) return true;
+    if (this.#isPaid) return this.#isPaid = false;
+    if (this.#wire.unsentBytes === 0) this.#valuesLength = 0;
+    for (const { value } of fenced) this.#valuesLength += value?.text.length ?? 0;
+    return this.#valuesLength > VALUES_AT_ONCE;
+  }
+
+  /** Sends some of the queue, and returns whether more is left. */
+  #sendQueued(): boolean {
+    let [count, length] = [0, 0];
+    for (const next of this.#queue) {
+      if (typeof next === "string") this.#queuedLength -= next.length;
+      const frame = typeof next === "string" ? next : this.#encode(next);
+      this.#wire.send(frame);
+      count++;
+      if ((length += frame.length) >= QUEUED_AT_ONCE) break;
+    }
+    this.#queue.splice(0, count);
+    if (this.#queue.length > 0) return true;
+    this.#sending = undefined;
+    this.#valuesLength = 0;
+    return false;
+  }
+
+  #encode(effect: Parameters<typeof messageOf>[0]): string {
+    return encodeMessage(messageOf(effect, this.#options.sessions.store.guarantee));
   }
 
   drain(closesIn: number): void {
@@ -140,14 +192,14 @@ export class NativeConversation implements Conversation, SessionListener {
     this.#isOver = true;
     this.#session = undefined;
     if (reason !== undefined) this.#send({ push: "closing", reason });
-    this.#wire.close(reason === undefined ? CLOSE.goingAway : CLOSE.policy);
+    this.#close(reason === undefined ? CLOSE.goingAway : CLOSE.policy);
   }
 
   #hello({ id, version, accessKey, client, grace, resume, visit }: Checked<"hello">): void {
     if (version !== PROTOCOL_VERSION) {
       const message = `Cannot speak version ${version}: this server speaks ${PROTOCOL_VERSION}`;
       this.#refuse(id, "UNSUPPORTED", message);
-      return this.#wire.close(CLOSE.protocol);
+      return this.#close(CLOSE.protocol);
     }
     if (this.#session) {
       return this.#refuse(id, "BAD_REQUEST", "Cannot open a session: the connection has one");
@@ -160,14 +212,14 @@ export class NativeConversation implements Conversation, SessionListener {
     const excess = this.#wire.countFor?.(access.account);
     if (excess) {
       this.#refuse(id, excess.code, excess.message);
-      return this.#wire.close(CLOSE.policy);
+      return this.#close(CLOSE.policy);
     }
     if (resume) return this.#resume(id, resume, access);
     const refusal = sessions.refusal(sessions.graceFor(grace), access.account, visit);
     if (refusal) {
       this.#refuse(id, refusal.code, refusal.message);
       // The client may try again without a grace; but a draining daemon accepts no session at all.
-      return refusal.code === "DRAINING" ? this.#wire.close(CLOSE.goingAway) : undefined;
+      return refusal.code === "DRAINING" ? this.#close(CLOSE.goingAway) : undefined;
     }
     const { transport } = this.#wire;
     const profile = profileAt(this.#wire, client);
@@ -224,7 +276,7 @@ export class NativeConversation implements Conversation, SessionListener {
       return this.#refuse(id, "SESSION_GONE", message);
     }
     this.#refuse(id, "DRAINING", "Cannot resume the session: the daemon leaves service");
-    this.#wire.close(CLOSE.goingAway);
+    this.#close(CLOSE.goingAway);
   }
 
   #resumed(id: number, session: Session): void {
@@ -277,7 +329,7 @@ export class NativeConversation implements Conversation, SessionListener {
           this.#session = undefined;
           this.#isOver = true;
           const { listener } = session;
-          this.#byeAnswered = this.#answerEnd(id, session.end(), () => this.#wire.close(CLOSE.normal));
+          this.#byeAnswered = this.#answerEnd(id, session.end(), () => this.#close(CLOSE.normal));
           // It may have been resumed while its end waited.
           if (listener !== this) listener?.hangUp("the session was ended by a bye on another connection");
         };
@@ -292,7 +344,9 @@ export class NativeConversation implements Conversation, SessionListener {
         return this.#administrate(administrator, request);
       }
       default:
-        return session.do(request);
+        this.#isPaid = true;
+        session.do(request);
+        this.#isPaid = false;
     }
   }
 
@@ -342,7 +396,7 @@ export class NativeConversation implements Conversation, SessionListener {
       else this.#send({ id, ok: true });
       done();
     };
-    return ended ? ended.then((fault) => this.#wire.answer(() => answer(fault))) : void answer(undefined);
+    return ended ? ended.then((fault) => this.answer(() => answer(fault))) : void answer(undefined);
   }
 
   #endResuming(): void {
@@ -355,7 +409,19 @@ export class NativeConversation implements Conversation, SessionListener {
   }
 
   #send(message: ServerMessage): void {
-    this.#wire.send(encodeMessage(message));
+    this.#sendFrame(encodeMessage(message));
+  }
+
+  #sendFrame(frame: string): void {
+    if (this.#queue.length === 0) return this.#wire.send(frame);
+    this.#queue.push(frame);
+    this.#queuedLength += frame.length;
+  }
+
+  /** Closes the connection. Queued grants are lost, as on a connection that breaks. */
+  #close(code: CloseCode): void {
+    for (const next of this.#queue.splice(0)) if (typeof next === "string") this.#wire.send(next);
+    this.#wire.close(code);
   }
 }
 

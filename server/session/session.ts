@@ -458,7 +458,7 @@ export class Releasing {
     if (sinceGrant || effect.type === "granted") {
       // Only the newest wish of others counts.
       if (effect.type === "yield" && sinceGrant?.at(-1)?.type === "yield") sinceGrant.pop();
-      else if (sinceGrant) this.#count++;
+      else if (sinceGrant) this.#count += effect.type === "granted" ? effect.fenced.length : 1;
       if (sinceGrant) sinceGrant.push(effect);
       else heldBack.set(lock!, [effect]);
       return [];

@@ -344,6 +344,18 @@ export class Connections {
     return this.scheduler.run(client, () => this.turn(work), { afterMs });
   }
 
+  /** Repeats `work` in such turns, as often as each has time, until it returns false. */
+  async serveAll(client: Client, work: () => boolean): Promise<void> {
+    // The caller may be within a turn.
+    await undefined;
+    for (let hasMore = true; hasMore;) {
+      hasMore = false;
+      await this.serve(client, () => {
+        while (!hasMore && work()) hasMore = !this.scheduler.hasTime;
+      });
+    }
+  }
+
   /**
    * Cuts a connection after `delayMs`, in its address's share of the time: thousands may be due together.
    * Returns a function that cancels that.

@@ -75,6 +75,10 @@ class InProcessConnection extends Connection implements Wire {
     await this.#connections.serve(this, work);
   }
 
+  inTurns(work: () => boolean): Promise<void> {
+    return this.#connections.serveAll(this, work);
+  }
+
   close(_code: CloseCode): void {
     if (this.#isClosing) return;
     this.#isClosing = true;

@@ -144,6 +144,10 @@ class TcpConnection extends Connection implements Wire {
     await this.#connections.serve(this, work);
   }
 
+  inTurns(work: () => boolean): Promise<void> {
+    return this.#connections.serveAll(this, work);
+  }
+
   close(): void {
     if (this.#state !== "open") return;
     this.#state = "closing";

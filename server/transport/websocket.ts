@@ -159,6 +159,10 @@ class WebSocketConnection extends Connection implements Wire {
     await this.#connections.serve(this, work);
   }
 
+  inTurns(work: () => boolean): Promise<void> {
+    return this.#connections.serveAll(this, work);
+  }
+
   close(code: CloseCode): void {
     if (this.#closing !== undefined) return;
     this.#closing = code;

@@ -12,11 +12,11 @@ import { NO_NONCE, readTextLine, TextConversation } from "../../../../server/dia
 // tests/conformance/legacy_json_test.ts.
 import { OPEN_ACCESS } from "../../../../server/session/access.ts";
 import { EtcdStore } from "../../../../server/store/etcd/etcd_store.ts";
-import type { Store } from "../../../../server/store/store.ts";
+import type { SessionId, Store } from "../../../../server/store/store.ts";
 import { startOnEtcd } from "../../../support/daemon.ts";
 import { within } from "../../../support/eventually.ts";
 import { FakeEtcd } from "../../../support/fake_etcd.ts";
-import { connectRaw } from "../../../support/raw_peer.ts";
+import { connectRaw, TRANSPORTS } from "../../../support/raw_peer.ts";
 import { SessionBench } from "../../../support/session_bench.ts";
 import { ScriptedSessions } from "./scripted_sessions.ts";
 import { ANY_TEXT } from "../../../support/any_text.ts";
@@ -309,14 +309,21 @@ Deno.test("[L-10] LegacyConversation ends its session with its connection", () =
   equal(script.asked.at(-1), "end");
 });
 
-/** A client of the bench: tells what it asks, and gives the last answer. */
-function talk(bench: SessionBench): (request: object) => HelloAnswer & PingAnswer {
+/** Begins a conversation with the bench. `turns` gets the ids of what is sent, in a list for each turn. */
+function converse(bench: SessionBench) {
+  const turns: unknown[][] = [[]];
   let last = "null";
   const wire: Wire = {
     transport: "tcp",
     peer: "127.0.0.1",
-    unsentBytes: 0,
-    send: (frame) => last = frame,
+    get unsentBytes() {
+      return turns.at(-1)!.length;
+    },
+    send: (frame) => turns.at(-1)!.push(JSON.parse(last = frame).id ?? "push"),
+    async inTurns(work) {
+      await undefined;
+      do turns.push([]); while (work());
+    },
     answer: (work) => Promise.resolve(work()),
     close() {},
     closeLater() {},
@@ -328,10 +335,70 @@ function talk(bench: SessionBench): (request: object) => HelloAnswer & PingAnswe
     heartbeatMs: 0,
   };
   const conversation = new NativeConversation(options as NativeOptions, wire);
-  return (request) => {
+  const ask = (request: object): HelloAnswer & PingAnswer => {
     conversation.receive(JSON.stringify({ id: 1, ...request }));
     return JSON.parse(last);
   };
+  return { conversation, turns, ask };
+}
+
+/** A client of the bench: tells what it asks, and gives the last answer. */
+function talk(bench: SessionBench): (request: object) => HelloAnswer & PingAnswer {
+  return converse(bench).ask;
+}
+
+for (const isKicked of [false, true]) {
+  Deno.test(`[P-86] long grants that come at once are ${isKicked ? "not told after a kick" : "told in turns, and in order"}`, async () => {
+    using bench = new SessionBench();
+    const { conversation, turns, ask } = converse(bench);
+    const session = ask({ op: "hello", version: 1 }).session as SessionId;
+    const one = { name: "x", token: 1, value: { text: "v".repeat(1_024), valid: true } };
+    for (const request of [2, 3, 4]) {
+      conversation.hear({
+        type: "granted",
+        session,
+        request,
+        mode: "PR",
+        fenced: [one, ...Array(31).fill(one)],
+      });
+    }
+    conversation.hear({ type: "released", session, request: 5, lock: 2 });
+    if (isKicked) conversation.hangUp("kicked");
+    await conversation.backlog;
+    deepEqual(turns, isKicked ? [[1, 5, "push"], []] : [[1], [2], [3], [4], [5]]);
+    equal(conversation.backlog, undefined);
+  });
+}
+
+Deno.test("[P-86] pipelined acquires with long grants are answered in their own turn", () => {
+  using bench = new SessionBench();
+  const { turns, ask } = converse(bench);
+  ask({ op: "hello", version: 1 });
+  ask({ id: 2, op: "acquire", name: "x" });
+  ask({ id: 3, op: "set", lock: 2, value: "v".repeat(1_024) });
+  ask({ id: 4, op: "release", lock: 2 });
+  for (const id of [5, 6, 7]) {
+    match(JSON.stringify(ask({ id, op: "acquire", name: "x", mode: "PR" })), /v{1024}/);
+  }
+  deepEqual(turns, [[1, 2, 3, 4, 5, 6, 7]]);
+});
+
+for (const transport of TRANSPORTS) {
+  Deno.test(`[P-15] [P-59] long grants are told before the answer to a bye that follows them (${transport})`, async () => {
+    await using daemon = await startOnEtcd({});
+    await using peer = await connectRaw(daemon, transport);
+    const names = ["a", "b", "c"];
+    let id = 1;
+    for (const name of names) {
+      const { lock } = await peer.ask({ id: ++id, op: "acquire", name });
+      await peer.ask({ id: ++id, op: "set", lock, value: "v".repeat(1_024) });
+      await peer.ask({ id: ++id, op: "release", lock });
+    }
+    await peer.say({ id: 20, op: "acquire", names, wait: 0 });
+    await peer.say({ id: 21, op: "bye" });
+    equal((await peer.hear()).all[2].value.text.length, 1_024);
+    deepEqual([await peer.hear(), await peer.hear()], [{ id: 21, ok: true }, undefined]);
+  });
 }
 
 Deno.test("[P-18] NativeConversation tells in answers to hello and ping how long the store vouches for the session", () => {
