@@ -606,7 +606,7 @@ export function isToYield(holder: Place, waiter: Place | undefined, mode: Mode):
   return compatible(wanted.mode, other.mode) || pathAt(wanted, name) !== pathAt(other, name);
 }
 
-/** From so many locks of a name on whose holders want to know who waits, they are told in turns. */
+/** From so many locks on whose holders want to know of one wait, they are told in turns. */
 export const MANY_HOLDERS = 100;
 
 /** The holders who are still to be told who waits for their locks. */
@@ -622,7 +622,9 @@ export class UntoldHolders {
   toTell(waiter: Place, mode: Mode): Place[] {
     const { yielding } = waiter.resource;
     if (!yielding) return [];
-    if (yielding.size < MANY_HOLDERS) return [...yielding].filter((one) => isToYield(one, waiter, mode));
+    // Each of its names may have as many.
+    const most = yielding.size * waiter.request.places.length;
+    if (most < MANY_HOLDERS) return [...yielding].filter((one) => isToYield(one, waiter, mode));
     this.#names.add(waiter.resource);
     return [];
   }

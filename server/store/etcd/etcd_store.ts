@@ -200,6 +200,8 @@ const PROMOTIONS_MAX = 64;
 const DUE_PER_LOOK = 256;
 /** The same for tasks of requests: those that make no call would follow each other without a pause. */
 const TASKS_PER_LOOK = 256;
+/** The part of the time in which crowds of holders are told who waits. */
+const TELLING_SHARE = 1 / 4;
 /** A longer queue is looked through only as far as {@link SCANNED_PER_LOOK} allows. */
 const SHORT_QUEUE_MAX = 64;
 /** Waits in such queues that are looked at before the sockets have a turn: each change asks for it. */
@@ -251,6 +253,8 @@ export class EtcdStore implements Store {
   readonly #answers: Answers;
   #said: Effect | undefined;
   readonly #untold = new UntoldHolders();
+  /** When more of them may be told. */
+  #tellMs = 0;
   /** Called when watches have missed events. */
   #onMissed: (() => void) | undefined;
   #lockCount = 0;
@@ -2093,15 +2097,21 @@ export class EtcdStore implements Store {
     for (const holder of this.#untold.toTell(waiter, mode)) this.#tellHolder(holder, waiter);
   }
 
-  /** Tells the next sessions of a crowd of holders: as many as have a hundred locks. */
+  /**
+   * Tells the next sessions of a crowd of holders: as many as have a hundred locks. Then it rests: waits
+   * at other daemons can ask for this without end, in no client's share of the time.
+   */
   #tellMore(): void {
+    const startMs = this.#now;
     let locks = 0;
     for (const id of this.#untold.take()) {
       const session = this.#sessions.all.get(id);
       if (!session) continue;
       this.tellOfWaiters(id);
-      if ((locks += session.requests.size) >= MANY_HOLDERS) return;
+      if ((locks += session.requests.size) >= MANY_HOLDERS) break;
     }
+    // The daemon may have been stopped meanwhile.
+    this.#tellMs = startMs + Math.min((this.#now - startMs) / TELLING_SHARE, 1_000);
   }
 
   tellOfWaiters(id: SessionId): void {
@@ -2271,15 +2281,15 @@ export class EtcdStore implements Store {
   }
 
   get nextDueMs(): number {
-    if (!this.#untold.isEmpty) return 0;
-    if (this.#dueQuota.renewed) return this.#sessions.nextDueMs;
+    const dueMs = Math.min(this.#sessions.nextDueMs, this.#untold.isEmpty ? Infinity : this.#tellMs);
+    if (this.#dueQuota.renewed) return dueMs;
     const silentMs = this.#undecided.size > 0 ? this.#silentMs : Infinity;
-    return Math.min(this.#sessions.nextDueMs, this.#deadlines.nextMs(), silentMs);
+    return Math.min(dueMs, this.#deadlines.nextMs(), silentMs);
   }
 
   tick(now: number): void {
     this.#sessions.tick(now);
-    this.#tellMore();
+    if (now >= this.#tellMs && !this.#untold.isEmpty) this.#tellMore();
     if (now >= this.#silentMs) { for (const request of this.#undecided) this.#setDue(request, now); }
     while (!this.#dueQuota.renewed) {
       const due = this.#deadlines.takeDue(now);

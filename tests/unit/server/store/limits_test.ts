@@ -2,7 +2,7 @@ import { deepEqual, equal, match } from "node:assert/strict";
 import { namesOfPaths } from "../../../../server/lock/paths.ts";
 import type { SessionId } from "../../../../server/store/store.ts";
 import { StoreBench } from "../../../support/store_bench.ts";
-import { DirectoryStage, FakeEtcdStage } from "../../../support/store_stage.ts";
+import { DirectoryStage, FakeEtcdStage, type StoreStage } from "../../../support/store_stage.ts";
 
 const STAGES = {
   "a directory": (options = {}) => new DirectoryStage(options),
@@ -137,3 +137,48 @@ for (const over of ["local", "nfs"] as const) {
     deepEqual([tried.includes("n401"), tried.length < 200], [true, true]);
   });
 }
+
+/** Lets ten holders on each of 32 names want to know who waits. Returns what begins a wait for all names. */
+async function withYieldingHolders(stage: StoreStage): Promise<(request: number) => void> {
+  const names = Array.from({ length: 32 }, (_, index) => `y${index}`);
+  const session = "holder" as SessionId;
+  for (let request = 1; request <= 320; request++) {
+    const wanted = { session, request, names: [names[request % 32]!], waitMs: 0, yieldNotice: true };
+    stage.home(session).acquire({ ...wanted, mode: "PR" }, 0);
+  }
+  await stage.settle();
+  const wait = { session: "eve" as SessionId, names, mode: "EX", waitMs: Infinity } as const;
+  return (request) => stage.home("eve").acquire({ ...wait, request }, stage.nowMs);
+}
+
+function countYields({ effects }: StoreStage): number {
+  return effects.splice(0).filter(({ type }) => type === "yield").length;
+}
+
+for (const [what, open] of Object.entries(STAGES)) {
+  Deno.test(`[P-53] [P-86] a crowd of holders over many names is told once of many waits on ${what}`, async () => {
+    await using stage = open();
+    const wait = await withYieldingHolders(stage);
+    [1, 2, 3].forEach(wait);
+    await stage.settle();
+    stage.tick();
+    equal(countYields(stage), 320);
+  });
+}
+
+Deno.test("[P-53] [P-86] telling crowds of holders takes a quarter of a daemon's time on etcd at most", async () => {
+  // 40 ms for all.
+  await using stage: StoreStage = new FakeEtcdStage({
+    daemons: 2,
+    deliver: ({ type }) => stage.nowMs += type === "yield" ? 1 / 8 : 0,
+  });
+  const wait = await withYieldingHolders(stage);
+  const told = [];
+  for (const ms of [0, 159, 160]) {
+    wait(1 + ms);
+    await stage.settle();
+    await stage.at(ms);
+    told.push(countYields(stage));
+  }
+  deepEqual(told, [320, 0, 320]);
+});
