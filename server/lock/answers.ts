@@ -606,27 +606,38 @@ export function isToYield(holder: Place, waiter: Place | undefined, mode: Mode):
   return compatible(wanted.mode, other.mode) || pathAt(wanted, name) !== pathAt(other, name);
 }
 
-/** From so many locks on whose holders want to know of one wait, they are told in turns. */
+/** From so many holders on who are to be told of waits within so many ms, that is done in turns. */
 export const MANY_HOLDERS = 100;
+export const MANY_HOLDERS_MS = 20;
 
 /** The holders who are still to be told who waits for their locks. */
 export class UntoldHolders {
   readonly #names = new Set<Resource>();
   readonly #sessions = new Set<SessionId>();
+  /** How many were told at once, and since when. */
+  #told = 0;
+  #sinceMs = -Infinity;
 
   get isEmpty(): boolean {
     return this.#names.size + this.#sessions.size === 0;
   }
 
   /** Returns the holders to tell now that `waiter` waits in `mode`. A crowd is kept for {@link take}. */
-  toTell(waiter: Place, mode: Mode): Place[] {
-    const { yielding } = waiter.resource;
-    if (!yielding) return [];
-    // Each of its names may have as many.
-    const most = yielding.size * waiter.request.places.length;
-    if (most < MANY_HOLDERS) return [...yielding].filter((one) => isToYield(one, waiter, mode));
+  toTell(waiter: Place, mode: Mode, now: number): Place[] {
+    const { yielding, heldModes } = waiter.resource;
+    if (!yielding || (CONFLICTS[mode] & heldModes) === 0) return [];
+    if (this.mayTell(yielding.size, now)) return [...yielding].filter((one) => isToYield(one, waiter, mode));
     this.#names.add(waiter.resource);
     return [];
+  }
+
+  /** Whether so many holders of a name are told at once. A single one always is. */
+  mayTell(count: number, now: number): boolean {
+    if (count === 1) return true;
+    if (now >= this.#sinceMs + MANY_HOLDERS_MS) [this.#sinceMs, this.#told] = [now, 0];
+    if (this.#told + count >= MANY_HOLDERS) return false;
+    this.#told += count;
+    return true;
   }
 
   /** Takes out the sessions to tell of {@link locksToYield}, as far as the caller reads. */

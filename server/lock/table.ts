@@ -22,6 +22,8 @@ import {
   isToYield,
   locksToYield,
   type LockTableLimits,
+  MANY_HOLDERS,
+  MANY_HOLDERS_MS,
   partyOf,
   refuseConversion,
   refuseLock,
@@ -141,6 +143,10 @@ export class LockTable {
   readonly #nextCheck: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#checkMore(now) };
   readonly #untold = new UntoldHolders();
   readonly #nextTold: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#tellMore(now) };
+  /** Names with many holders that another daemon waits for, and those of the holders who are told next. */
+  readonly #awaited = new Map<string, Mode>();
+  #awaitedHolders: Iterator<readonly [Place, Mode], undefined> | undefined;
+  readonly #nextAwaited: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#tellAwaited(now) };
   /** The number of names that each account uses. */
   readonly #shares: Shares;
   /** The same, counted for each lock and wait. */
@@ -763,7 +769,7 @@ export class LockTable {
 
   /** Tells the holders that asked for it that `waiter` waits for their locks, in `mode`. */
   #askToYield(waiter: Place, mode: Mode, now: number): void {
-    for (const holder of this.#untold.toTell(waiter, mode)) this.#answers.yieldTo(holder, waiter);
+    for (const holder of this.#untold.toTell(waiter, mode, now)) this.#answers.yieldTo(holder, waiter);
     if (!this.#untold.isEmpty) this.#timers.set(this.#nextTold, now);
   }
 
@@ -777,9 +783,32 @@ export class LockTable {
 
   /** Tells the holders that want to know it that a request at another daemon waits for a name in `mode`. */
   awaited(name: string, mode: Mode, now: number): void {
-    for (const holder of this.resources.get(name)?.yielding ?? []) {
-      if (isToYield(holder, undefined, mode)) this.#answers.yieldToOutside(holder, mode, now);
+    const { yielding } = this.resources.get(name) ?? {};
+    if (!yielding) return;
+    if (this.#untold.mayTell(yielding.size, now)) {
+      return yielding.forEach((holder) => this.#tellOfOutside(holder, mode, now));
     }
+    this.#awaited.set(name, mode);
+    this.#timers.set(this.#nextAwaited, now);
+  }
+
+  #tellOfOutside(holder: Place, mode: Mode, now: number): void {
+    if (isToYield(holder, undefined, mode)) this.#answers.yieldToOutside(holder, mode, now);
+  }
+
+  /** Tells some of a crowd of holders of such waits, and then rests. */
+  #tellAwaited(now: number): void {
+    this.#awaitedHolders ??= this.#awaited.entries().flatMap(([name, mode]) => {
+      this.#awaited.delete(name);
+      return [...this.resources.get(name)?.yielding ?? []].map((holder) => [holder, mode] as const);
+    });
+    // Not by the clock: each may cost a write after this turn.
+    for (let count = 0; count < MANY_HOLDERS; count++) {
+      const { done, value } = this.#awaitedHolders.next();
+      if (done) return this.#awaitedHolders = undefined;
+      this.#tellOfOutside(...value, now);
+    }
+    this.#timers.set(this.#nextAwaited, now + MANY_HOLDERS_MS);
   }
 
   /**

@@ -51,7 +51,7 @@ export interface BenchAcquire {
   readonly graceMs?: number;
   /** The account of its session, if it is new. By default all have the same. */
   readonly account?: string;
-  readonly terms?: Pick<Acquire, "reason" | "ttlMs">;
+  readonly terms?: Pick<Acquire, "reason" | "ttlMs" | "yieldNotice">;
 }
 
 /** 2026-06-01T00:00:00Z, where the clocks of a bench begin. */

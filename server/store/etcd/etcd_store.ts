@@ -2094,7 +2094,7 @@ export class EtcdStore implements Store {
 
   /** Tells holders at this daemon that asked for it that others wait for their locks. */
   #tellHolders(waiter: Place, mode: Place["mode"]): void {
-    for (const holder of this.#untold.toTell(waiter, mode)) this.#tellHolder(holder, waiter);
+    for (const holder of this.#untold.toTell(waiter, mode, this.#now)) this.#tellHolder(holder, waiter);
   }
 
   /**

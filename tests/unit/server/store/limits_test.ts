@@ -162,23 +162,59 @@ for (const [what, open] of Object.entries(STAGES)) {
     [1, 2, 3].forEach(wait);
     await stage.settle();
     stage.tick();
-    equal(countYields(stage), 320);
+    equal(countYields(stage), 90 + 320, "the first ones at once, and then all");
   });
 }
 
 Deno.test("[P-53] [P-86] telling crowds of holders takes a quarter of a daemon's time on etcd at most", async () => {
-  // 40 ms for all.
+  let yieldMs = 0;
   await using stage: StoreStage = new FakeEtcdStage({
     daemons: 2,
-    deliver: ({ type }) => stage.nowMs += type === "yield" ? 1 / 8 : 0,
+    deliver: ({ type }) => stage.nowMs += type === "yield" ? yieldMs : 0,
   });
   const wait = await withYieldingHolders(stage);
   const told = [];
   for (const ms of [0, 159, 160]) {
+    yieldMs = 0;
     wait(1 + ms);
     await stage.settle();
+    stage.effects = [];
+    // 40 ms for all.
+    yieldMs = 1 / 8;
     await stage.at(ms);
     told.push(countYields(stage));
   }
   deepEqual(told, [320, 0, 320]);
+});
+
+Deno.test("[P-53] a crowd of holders of paths is not told of waits for other paths", async () => {
+  await using stage = STAGES["a directory"]({ limits: { lockFilesMax: 1_000 } });
+  for (const session of ["holder", "waiter"] as SessionId[]) {
+    for (let request = 1; request <= 100; request++) {
+      const paths = [`src/${request}`];
+      const wanted = {
+        session,
+        request,
+        paths,
+        names: namesOfPaths(paths),
+        waitMs: Infinity,
+        yieldNotice: true,
+      };
+      stage.home(session).acquire({ ...wanted, mode: "EX" }, 0);
+      stage.tick();
+    }
+  }
+  equal(countYields(stage), 100);
+});
+
+Deno.test("[P-53] [P-86] a crowd of holders is told in turns of a wait at another daemon of the directory", () => {
+  using bench = new StoreBench();
+  const [one, other] = [bench.daemon(), bench.daemon()];
+  for (let lock = 1; lock <= 200; lock++) one.grant(lock, "PR", { terms: { yieldNotice: true } });
+  const told = () => one.effects.filter(({ type }) => type === "yield").length;
+  other.wait(1, "EX");
+  bench.until(() => told() > 0, 1_000);
+  equal(told(), 100);
+  bench.pass(1_000);
+  equal(told(), 200);
 });
