@@ -31,9 +31,11 @@ if [ "${1-}" != --first ] && [ "${1-}" != --second ]; then # ---- this machine
     preload=LD_PRELOAD=$work/xstate.so
   fi
   log=${GUEST_LOG:-$work/kernel.log}
+  # The guest is a session, and a nice value counts between sessions only in their autogroups (sched(7)).
+  start='echo $$ >"$0"; nice 2>/dev/null >/proc/self/autogroup; exec env "$@"'
   # The pipe keeps the guest from making our caller's descriptors non-blocking.
   (
-    timeout -k 5 "${GUEST_TIMEOUT:-300}" sh -c 'echo $$ >"$0"; exec env "$@"' "$work/pid" $preload /usr/bin/linux.uml \
+    timeout -k 5 "${GUEST_TIMEOUT:-300}" setsid sh -c "$start" "$work/pid" $preload /usr/bin/linux.uml \
       rootfstype=hostfs rootflags=/ ro mem=1536M uml_dir="$work/uml/" init="$work/init" \
       con=null con0=null,fd:2 ssl=null ssl0=null,fd:1 quiet panic=-1 </dev/null 2>"$log"
     status=$?
@@ -51,7 +53,7 @@ fi
 
 work=$2
 export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin HOME=/root
-off() { sync; echo o >/proc/sysrq-trigger; sleep 9; }
+off() { sync -f /guest/io 2>/dev/null; echo o >/proc/sysrq-trigger; sleep 9; }
 die() { echo "guest.sh (in the guest): no $*"; off; }
 
 # Modules with all that they need; there is no kmod for a kernel that is not the machine's.

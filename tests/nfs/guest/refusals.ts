@@ -41,29 +41,6 @@ Deno.test("a daemon does not start where the kernel takes lost locks again", asy
   }
 });
 
-Deno.test("[P-50] a daemon does not start on a host that the server takes for another one, whose holders are told that their locks are gone", async () => {
-  const directory = exportedDirectory();
-  await using one = await startOn("a", directory);
-  await using a = await connect(one.url);
-  const { signal } = await a.acquire("x");
-  await run("nfs-mount", "b", "vers=4.2", "host-a");
-  try {
-    const { code, text } = await serve("host-a", mountOf("b") + directory);
-    ok(!text.includes("daemon.ready"), text);
-    // Two such clients break each other's sessions all the time, and now and then no call of the newcomer
-    // comes through.
-    if (code === KILLED) {
-      return console.log(`hosts of one name: the newcomer hung for ${PATIENCE} s, and did not serve`);
-    }
-    equal(code, 69, text);
-    match(text, /other hosts: host-a\[\d+\] at 10\.9\.1\.2 runs on another host that is called host-a too/);
-    match(text, /nfs_client\/identifier/);
-    await soon("the proof that fails", () => signal.aborted);
-  } finally {
-    await run("nfs-mount", "b");
-  }
-});
-
 Deno.test("doctor finds a folder, a link and a pipe in the places of lock files", async () => {
   const directory = exportedDirectory();
   const plant = 'cd "$NFS_SRV$0" && mkdir a.lck && ln -s nowhere b.lck && mkfifo c.lck && touch d.lck';
@@ -93,3 +70,28 @@ Deno.test("doctor finds a good mount good, sees a daemon of another host, and th
   }
   match(text, /the locks of host-a\[\d+\] are seen from here/);
 });
+
+// The last test, and it leaves all to the end of the guest. A process that ends during the endless recovery
+// of two such hosts can leave the kernel's client stuck ("nfs4_schedule_state_manager: kthread_run: -4").
+Deno.test(
+  "[P-50] a daemon does not start on a host that the server takes for another one, whose holders are told that their locks are gone",
+  { sanitizeOps: false, sanitizeResources: false },
+  async () => {
+    const directory = exportedDirectory();
+    const one = await startOn("a", directory);
+    const a = await connect(one.url);
+    const { signal } = await a.acquire("x");
+    await run("nfs-mount", "b", "vers=4.2", "host-a");
+    const { code, text } = await serve("host-a", mountOf("b") + directory);
+    ok(!text.includes("daemon.ready"), text);
+    // Two such clients break each other's sessions all the time, and now and then no call of the newcomer
+    // comes through.
+    if (code === KILLED) {
+      return console.log(`hosts of one name: the newcomer hung for ${PATIENCE} s, and did not serve`);
+    }
+    equal(code, 69, text);
+    match(text, /other hosts: host-a\[\d+\] at 10\.9\.1\.2 runs on another host that is called host-a too/);
+    match(text, /nfs_client\/identifier/);
+    await soon("the proof that fails", () => signal.aborted);
+  },
+);

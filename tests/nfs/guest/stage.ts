@@ -72,14 +72,13 @@ export const KILLED = 137;
 
 /** Runs the program on a host of a name, until it ends. */
 export async function program(name: string, ...args: string[]): Promise<Ended> {
-  const shell = 'hostname "$0"; exec "$@"';
+  // No pipe: a killed program keeps that open for as long as it hangs in the kernel.
+  const output = Deno.makeTempFileSync();
+  const shell = `hostname "$0"; exec "$@" >${output} 2>&1`;
   const command = ["timeout", "-s", "KILL", PATIENCE, Deno.execPath(), "run", "-A", "--quiet", MAIN, ...args];
-  const { code, stdout, stderr } = await new Deno.Command("unshare", {
-    args: ["--uts", "sh", "-c", shell, name, ...command],
-    stdout: "piped",
-    stderr: "piped",
-  }).output();
-  return { code, text: new TextDecoder().decode(stdout) + new TextDecoder().decode(stderr) };
+  const { code } = await new Deno.Command("unshare", { args: ["--uts", "sh", "-c", shell, name, ...command] })
+    .output();
+  return { code, text: Deno.readTextFileSync(output) };
 }
 
 /** Runs a daemon on a host of a name, until it ends. */
