@@ -120,7 +120,7 @@ export class Requester {
    *   is over.
    * @throws {LockError} when it was refused otherwise: `BUSY`, `DEADLOCK`, `QUEUE_FULL`, `BAD_REQUEST` for a
    *   bad name, …
-   * @throws {LockLostError} when it was granted, but its `ttl` ran out on the way.
+   * @throws {LockLostError} when it was granted, but ran out or was broken on the way.
    * @throws {TypeError} when `options` is no object, or inherits some.
    * @throws the reason of `signal`, once the server confirmed that nothing is left of the wait, or was silent
    *   for 2 s; 2 s after `wait` at the latest.

@@ -60,8 +60,8 @@ const RECORD_MS = 5_000;
  * unanswered (RFC 6455, 4.1).
  */
 const IS_BROWSER = /^Mozilla/.test(globalThis.navigator?.userAgent ?? "");
-/** Why a search is over, and with it the other attempts. */
-const FOUND = new ConnectionError("Cannot go on with the attempt: another one has succeeded");
+/** Why a search is over, and with it the other attempts. No caller sees it. */
+const FOUND = new ConnectionError(BROKEN);
 
 export interface FailoverOptions {
   /** The servers, at least one, in the order in which they are tried. */

@@ -223,6 +223,9 @@ export interface Lock extends AsyncDisposable {
   /**
    * Verifies with the server, and there with the kernel, that the lock is held. Resolves to false when it is
    * not; a lost lock is never acquired again.
+   *
+   * @throws {LockError} with the code `STORE_UNAVAILABLE` when the store of the server has not answered for
+   *   half a minute. The lock stays as it is.
    */
   verify(): Promise<boolean>;
   /**
@@ -267,6 +270,8 @@ export interface LockSession {
   readonly clock: Clock;
   readonly requests: Requests;
   readonly isConnected: boolean;
+  /** Why it has ended, if it has. */
+  readonly end: ConnectionError | undefined;
   /** Why a server has refused to resume it, if one did. */
   readonly refusal: LockError | undefined;
   /** Renews leases while the program is busy; undefined without `liveness: "process"`. */
@@ -430,14 +435,12 @@ class SessionLock implements Lock {
   }
 
   async verify(): Promise<boolean> {
-    if (!this.held) return false;
     try {
-      await this.#ask("verify", {});
-      return this.held;
+      if (this.held) await this.insist(() => this.#ask("verify", {}));
     } catch (error) {
-      if (error instanceof LockError && error.code === "NOT_HELD") return false;
-      throw error;
+      if (this.held) throw error;
     }
+    return this.held;
   }
 
   async setValue(text: string): Promise<void> {
@@ -850,7 +853,10 @@ export class Locks {
       return lock;
     } catch (error) {
       await lock[Symbol.asyncDispose]();
-      throw error;
+      // Its caller still waits, and has nothing to lose: an outage ends this wait as it ends any other.
+      if (this.session.end) throw this.session.end;
+      if (!(error instanceof LockLostError) || error.reason !== "store") throw error;
+      throw new LockError({ code: "STORE_UNAVAILABLE", message: error.message, cause: error });
     }
   }
 }

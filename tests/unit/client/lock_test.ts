@@ -429,9 +429,23 @@ Deno.test("[P-58] Lock.verify is true when the server says so, false when it doe
 });
 
 Deno.test("Lock.verify does not take a server in trouble for a loss", async () => {
-  const { server, lock } = await openLock("a");
+  const { server, clock, lock } = await openLock("a");
   const asking = lock.verify();
+  await clock.advance(30_000);
   server.refuse(server.take("verify").id, "STORE_UNAVAILABLE");
   await rejects(asking, (error) => error instanceof LockError && error.code === "STORE_UNAVAILABLE");
   equal(lock.held, true);
 });
+
+for (const isHeld of [true, false]) {
+  Deno.test(`Lock.verify waits for a slow store, and then says ${isHeld}`, async () => {
+    const { server, clock, lock } = await openLock("a");
+    const asking = lock.verify();
+    server.refuse(server.take("verify").id, "STORE_UNAVAILABLE");
+    equal(await stateOf(asking), "pending");
+    if (!isHeld) server.say({ push: "lost", lock: lock.id, name: "a", token: lock.token, reason: "store" });
+    await clock.advance(500);
+    if (isHeld) server.say({ id: server.take("verify").id, ok: true, lock: lock.id, token: lock.token });
+    equal(await asking, isHeld);
+  });
+}

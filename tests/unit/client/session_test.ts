@@ -1546,7 +1546,7 @@ Deno.test("[P-18] Client.acquire is rejected when the server does not vouch for 
   const release = server.take("release");
   equal(release.lock, id);
   server.say({ id: release.id, ok: true, lock: id });
-  await rejects(acquiring, LockLostError);
+  await rejects(acquiring, { code: "STORE_UNAVAILABLE" });
   equal(server.received.length, 0);
 });
 
@@ -1613,9 +1613,42 @@ Deno.test("Session that ends with a late grant under way leaves no timer behind"
   await clock.advance(5_000);
   server.grant(request);
   server.cut();
-  await rejects(acquiring, LockLostError);
+  await rejects(acquiring, ConnectionError);
   equal(clock.alarms, 0);
 });
+
+for (const moment of ["with the grant", "before the renewal is answered", "between two renewals"]) {
+  Deno.test(`Client.acquire asks again in the next session when its own ends ${moment}`, async () => {
+    const opened = await openClient({ reconnect: true });
+    const { client, server, clock, network } = opened;
+    const acquiring = client.acquire("a", { ttl: 30_000 });
+    await clock.advance(60_000);
+    server.grant(server.take("acquire"));
+    if (moment !== "with the grant") await settle();
+    if (moment === "between two renewals") server.refuse(server.take("renew").id, "STORE_UNAVAILABLE");
+    server.cut();
+    equal(await stateOf(acquiring), "pending");
+    await arrive(opened);
+    await clock.advance(500);
+    network.server.grant(network.server.take("acquire"));
+    const lock = await acquiring;
+    deepEqual([lock.held, lock.session], [true, "s2"]);
+  });
+}
+
+for (const [reason, code] of [["store", "STORE_UNAVAILABLE"], ["broken", "NOT_HELD"]] as const) {
+  Deno.test(`Client.acquire ends with ${code} when its grant is lost on the way: ${reason}`, async () => {
+    const { client, server, clock } = await openClient();
+    const acquiring = client.acquire("a", { ttl: 30_000 });
+    const request = server.take("acquire");
+    await clock.advance(60_000);
+    server.grant(request);
+    await settle();
+    server.say({ push: "lost", lock: request.id, name: "a", token: 1, reason });
+    server.refuse(server.take("renew").id, "NOT_HELD");
+    await rejects(acquiring, { code });
+  });
+}
 
 for (
   const [kind, options, welcome] of [
