@@ -612,14 +612,18 @@ export const MANY_HOLDERS_MS = 20;
 
 /** The holders who are still to be told who waits for their locks. */
 export class UntoldHolders {
+  /** The names for the next round. */
   readonly #names = new Set<Resource>();
+  /** The names of this round, and what it has still to look at. */
+  readonly #roundNames = new Set<string>();
   readonly #sessions = new Set<SessionId>();
+  #locks: LockRequest[] = [];
   /** How many were told at once, and since when. */
   #told = 0;
   #sinceMs = -Infinity;
 
   get isEmpty(): boolean {
-    return this.#names.size + this.#sessions.size === 0;
+    return this.#names.size + this.#roundNames.size === 0;
   }
 
   /** Returns the holders to tell now that `waiter` waits in `mode`. A crowd is kept for {@link take}. */
@@ -640,18 +644,27 @@ export class UntoldHolders {
     return true;
   }
 
-  /** Takes out the sessions to tell of {@link locksToYield}, as far as the caller reads. */
-  *take(): Generator<SessionId> {
-    if (this.#sessions.size === 0) {
-      for (const { yielding = [] } of this.#names) {
+  /**
+   * Looks at up to a hundred locks of a session, and returns those for {@link locksToYield}. One session
+   * comes after the other, so that a turn writes to few connections.
+   */
+  take(sessionOf: (id: SessionId) => SessionLocks | undefined): LockRequest[] {
+    if (this.#roundNames.size === 0) {
+      for (const { name, yielding = [] } of this.#names) {
+        this.#roundNames.add(name);
         for (const { request } of yielding) this.#sessions.add(request.session.id);
       }
       this.#names.clear();
     }
     for (const id of this.#sessions) {
+      if (this.#locks.length > 0) break;
       this.#sessions.delete(id);
-      yield id;
+      this.#locks = [...sessionOf(id)?.requests.values() ?? []];
     }
+    const isAwaited = ({ resource }: Place) => this.#roundNames.has(resource.name);
+    const locks = this.#locks.splice(0, MANY_HOLDERS).filter(({ places }) => places.some(isAwaited));
+    if (this.#sessions.size + this.#locks.length === 0) this.#roundNames.clear();
+    return locks;
   }
 }
 

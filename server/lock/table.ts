@@ -774,8 +774,8 @@ export class LockTable {
   }
 
   #tellMore(now: number): void {
-    for (const id of this.#untold.take()) {
-      this.tellOfWaiters(id);
+    while (!this.#untold.isEmpty) {
+      this.#tellOf(this.#untold.take((id) => this.sessions.get(id)));
       if (this.#timers.isLate(now)) break;
     }
     if (!this.#untold.isEmpty) this.#timers.set(this.#nextTold, now);

@@ -2098,17 +2098,16 @@ export class EtcdStore implements Store {
   }
 
   /**
-   * Tells the next sessions of a crowd of holders: as many as have a hundred locks. Then it rests: waits
-   * at other daemons can ask for this without end, in no client's share of the time.
+   * Tells about a hundred of a crowd of holders. Then it rests: waits at other daemons can ask for this
+   * without end, in no client's share of the time.
    */
   #tellMore(): void {
     const startMs = this.#now;
-    let locks = 0;
-    for (const id of this.#untold.take()) {
-      const session = this.#sessions.all.get(id);
-      if (!session) continue;
-      this.tellOfWaiters(id);
-      if ((locks += session.requests.size) >= MANY_HOLDERS) break;
+    const sessionOf = (id: SessionId) => this.#sessions.all.get(id) && this.#mirror.sessions.get(id)?.locks;
+    for (let count = 0; count < MANY_HOLDERS && !this.#untold.isEmpty;) {
+      const locks = this.#untold.take(sessionOf);
+      for (const pair of locksToYield(locks)) this.#tellHolder(...pair);
+      count += Math.max(1, locks.length);
     }
     // The daemon may have been stopped meanwhile.
     this.#tellMs = startMs + Math.min((this.#now - startMs) / TELLING_SHARE, 1_000);

@@ -161,8 +161,20 @@ for (const [what, open] of Object.entries(STAGES)) {
     const wait = await withYieldingHolders(stage);
     [1, 2, 3].forEach(wait);
     await stage.settle();
-    stage.tick();
+    for (let turn = 0; turn < 10; turn++) stage.tick();
     equal(countYields(stage), 90 + 320, "the first ones at once, and then all");
+  });
+
+  Deno.test(`[P-53] a crowd of holders is not told again of earlier waits for other names on ${what}`, async () => {
+    await using stage = open();
+    await withYieldingHolders(stage);
+    const wait = { session: "eve" as SessionId, mode: "EX", waitMs: Infinity } as const;
+    for (let index = 0; index < 32; index++) {
+      stage.home("eve").acquire({ ...wait, request: 1 + index, names: [`y${index}`] }, 0);
+      await stage.settle();
+      for (let turn = 0; turn < 10; turn++) stage.tick();
+    }
+    equal(countYields(stage), 320);
   });
 }
 
@@ -173,18 +185,20 @@ Deno.test("[P-53] [P-86] telling crowds of holders takes a quarter of a daemon's
     deliver: ({ type }) => stage.nowMs += type === "yield" ? yieldMs : 0,
   });
   const wait = await withYieldingHolders(stage);
+  // The first holders are told at once.
+  wait(1);
   const told = [];
-  for (const ms of [0, 159, 160]) {
+  for (const ms of [0, 49, 50]) {
     yieldMs = 0;
-    wait(1 + ms);
+    wait(2 + ms);
     await stage.settle();
     stage.effects = [];
-    // 40 ms for all.
+    // 12.5 ms for the hundred of a turn.
     yieldMs = 1 / 8;
     await stage.at(ms);
     told.push(countYields(stage));
   }
-  deepEqual(told, [320, 0, 320]);
+  deepEqual(told, [100, 0, 100]);
 });
 
 Deno.test("[P-53] a crowd of holders of paths is not told of waits for other paths", async () => {
