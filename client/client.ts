@@ -133,7 +133,7 @@ export class Requester {
     checkCallbacks({ onYield, onExpiring }, arguments[2]);
     const fields = {
       ...asked,
-      ...(typeof names === "string" ? { name: names } : { names: Array.isArray(names) ? [...names] : names }),
+      ...(typeof names === "object" ? { names: Array.isArray(names) ? [...names] : names } : { name: names }),
       reason: asked.reason ?? this.#defaults.reason,
       labels: asked.labels ?? this.#defaults.labels,
       owner: asked.owner ?? this.#defaults.owner,

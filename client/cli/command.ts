@@ -138,7 +138,9 @@ export class Words {
     for (const token of tokens) {
       if (token.kind !== "option") continue;
       const option = options.find(({ name }) => name === token.name);
-      if (option === undefined) throw unknownOption(token.rawName, spec, options);
+      // "-n=3" is read as the options -n, -= and -3.
+      const typed = token.name === "=" ? args[token.index]! : token.rawName;
+      if (option === undefined) throw unknownOption(typed, spec, options);
       const before = this.texts(option.name);
       if (before.length > 0 && option.value !== undefined && !option.repeats) {
         throw new UsageError(`Cannot use ${token.rawName} twice: once is the most`);
@@ -252,7 +254,7 @@ function unknownOption(
   return new UsageError(`Cannot use ${rawName}: ${name} has no such option${hint}`);
 }
 
-/** Returns what to write for an option of flock(1) that has another name here, or that came too early. */
+/** Returns what to write for an option of flock(1) or Consul, or for one that came too early. */
 function insteadOf(option: string, { name, operands }: WordsSpec): string | undefined {
   if (name === "serve" && option === "--server") {
     return "the command in front of it, as in distrilock ls --server …";
@@ -262,6 +264,7 @@ function insteadOf(option: string, { name, operands }: WordsSpec): string | unde
   if (["-s", "--shared"].includes(option)) return "--mode shared";
   if (["-x", "-e", "--exclusive"].includes(option)) return "--mode exclusive, which is the default";
   if (["--nb", "--nonblock", "--nonblocking"].includes(option)) return "--no-wait";
+  if (/^-n=\d+$/.test(option)) return `--slots ${option.slice(3)}`;
   return option === "--timeout" ? "--wait" : undefined;
 }
 

@@ -40,6 +40,8 @@ const PATIENCE_MS = 2_000;
 const ONCE_PATIENCE_MS = 3_600_000;
 /** How often a store is asked that does not answer, in milliseconds. */
 const STORE_PAUSE_MS = 2_000;
+/** A daemon whose store is away refuses a new request within this time, in milliseconds. */
+const REFUSAL_MS_MAX = 10_000;
 
 /** Runs a command unless it was done before. */
 export async function once(words: Words): Promise<number> {
@@ -300,11 +302,10 @@ export async function acquireLock(
 ): Promise<Lock> {
   const { wait: waitMs = Infinity, everyMs } = plan;
   const reachMs = servers.connectTimeoutMs ?? patienceOf(everyMs);
-  // One that does not wait for others waits for the store, as for a daemon: the name may be free.
-  const patienceMs = waitMs === 0 ? reachMs : Math.min(waitMs, reachMs);
   // While another host does the work of `once`, waiting is normal: cron should send no mail about it.
   const isQuiet = plan.isQuiet || (everyMs !== undefined && !isatty(2));
   let passing: LockError | undefined;
+  let awaySinceMs = RUNTIME_CLOCK.now();
   const tellWhy = () =>
     passing?.code === "STORE_UNAVAILABLE"
       ? tell(`${passing.message}: still trying`)
@@ -335,7 +336,12 @@ export async function acquireLock(
           !(passing instanceof LockLostError);
         const isPassing = error.code === "STORE_UNAVAILABLE" ||
           (error.code === "UNREACHABLE" && waitMs === 0);
-        if (!wasLate && (!isPassing || RUNTIME_CLOCK.now() >= askedMs + patienceMs)) throw error;
+        const refusedMs = RUNTIME_CLOCK.now();
+        // Time in the queue is no part of an outage.
+        if (waitMs > 0 && (!passing || refusedMs - nowMs > REFUSAL_MS_MAX)) awaySinceMs = refusedMs;
+        // One that does not wait for others waits for the store, as for a daemon: the name may be free.
+        const untilMs = Math.min(awaySinceMs + reachMs, askedMs + (waitMs || Infinity));
+        if (!wasLate && (!isPassing || refusedMs >= untilMs)) throw error;
         passing = error;
       }
       await isSettledFirst(new Promise((resolve) => setTimeout(resolve, STORE_PAUSE_MS)), signal);

@@ -319,6 +319,8 @@ class Client:
         wait: Optional[float] = options.pop("wait", None)
         wait = None if wait is None else _seconds("wait", wait)
         until = math.inf if wait is None else _now() + wait
+        if isinstance(names, (bytes, int)):
+            raise TypeError(f"Cannot use a name of type {type(names).__name__}: want a str")
         fields = _fields(**options, **({"name": names} if isinstance(names, str) else {"names": list(names)}))
         # The thread of the session calculates with them: what is no number has to fail here.
         options.update({name: float(options[name]) for name in ("ttl", "max_hold") if options.get(name)})
@@ -360,7 +362,8 @@ class Client:
                 is_unknown = error.code == "NOT_HELD" and not taken
                 # A grant ends with its session, too, if this program stood still meanwhile.
                 is_past = session.end is not None or _now() >= session.alive_until
-                is_over = is_past and isinstance(error, (ServerGone, LockLost))
+                is_unconfirmed = bool(taken) and error.code == "STORE_UNAVAILABLE"
+                is_over = is_past and (is_unconfirmed or isinstance(error, (ServerGone, LockLost)))
                 if self._is_closed or not (session.is_draining or is_over or is_unknown):
                     raise
                 if is_over and not has_moved and _now() > until + ANSWER_SECONDS:

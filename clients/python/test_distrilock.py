@@ -763,6 +763,8 @@ class ClientTest(unittest.TestCase):
             for odd in (asyncio.sleep, threading.Event()):
                 with self.assertRaisesRegex(TypeError, f"Cannot use {callback}=.*: want a plain function"):
                     self.client.acquire("a", **{callback: odd})  # type: ignore[arg-type]
+        for name in (b"a", 42):
+            self.assertRaisesRegex(TypeError, "Cannot use a name of type .*: want a str", self.client.acquire, name)
         for option in ("id", "op", "maxHold"):
             with self.assertRaisesRegex(TypeError, f"Cannot use {option}: there is no such option"):
                 self.client.acquire("a", **{option: 1})  # type: ignore[arg-type]
@@ -1020,6 +1022,16 @@ class ClockTest(unittest.TestCase):
                 with self.assertRaises(distrilock.LockError) as refusal:
                     client.acquire("b")
                 self.assertEqual(refusal.exception.code, "STORE_UNAVAILABLE")
+
+    def test_wait_goes_on_when_its_session_ends_while_the_store_does_not_confirm_the_grant(self) -> None:
+        def refuse_and_end() -> str:
+            first.connection.shutdown(socket.SHUT_RD)
+            return "STORE_UNAVAILABLE"
+
+        with FakeServer({}) as first, FakeServer({}) as second:
+            first.before.update(acquire=lambda: time.sleep(0.2), renew=refuse_and_end)
+            with distrilock.connect([first.url, second.url]) as client:
+                self.assertTrue(client.acquire("a", max_hold=10).held)
 
     def test_error_of_a_signal_handler_is_not_taken_for_the_answer(self) -> None:
         calls: List[Tuple[str, Callable[[distrilock.Client], object]]] = [

@@ -552,3 +552,18 @@ Deno.test("lock says why the file of a free name cannot be made, and does not cl
   await eventually("a word", () => command.errors.endsWith("\n"));
   match(command.errors, /^distrilock: Cannot open .*job\.lck: .*: still trying\n$/);
 });
+
+Deno.test("lock has patience with the store, however long it has waited for another holder", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path);
+  await using client = await connect(daemon.url);
+  const held = await client.acquire("a");
+  Deno.symlinkSync("nowhere/x", `${directory.path}/b.lck`);
+  await using command = startCommand(daemon.url, "lock a b --connect-timeout 3 -- true".split(" "));
+  await eventually("the wait", async () => (await client.who("a")).waitingCount === 1);
+  await new Promise((resolve) => setTimeout(resolve, 3_000));
+  await held.release();
+  await eventually("its refusal", async () => (await client.who("a")).waitingCount === 0);
+  Deno.removeSync(`${directory.path}/b.lck`);
+  equal((await within("the end", command.status)).code, 0, command.errors);
+});

@@ -161,6 +161,7 @@ Deno.test("Client.acquire refuses a bad request itself, and sends nothing", asyn
     await rejects(client.acquire(name, options), { name: "LockError", code: "BAD_REQUEST" });
   }
   await rejects(client.acquire("a", { wait: 5n as never }), { name: "LockError", code: "BAD_REQUEST" });
+  await rejects(client.acquire(42 as never), { code: "BAD_REQUEST", message: /42 .* not a text/ });
   equal(server.received.length, 0);
 });
 

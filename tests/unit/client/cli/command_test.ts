@@ -12,6 +12,7 @@ const SPEC: WordsSpec = {
   operands: "[WORD…] -- CMD",
   options: [
     { name: "quick", short: "q", help: "" },
+    { name: "no-wait", short: "n", help: "" },
     { name: "reason", short: "r", value: "TEXT", help: "" },
     { name: "label", value: "TEXT", repeats: true, help: "" },
   ],
@@ -34,12 +35,13 @@ Deno.test("Words refuses an option that is none, and says which may be meant", (
   throws(() => new Words(["-z"], SPEC), { message: /-z: try has no such option$/ });
 });
 
-Deno.test("Words says what to write for the options of flock, where a command is run", () => {
+Deno.test("Words says what to write for the options of flock and Consul, where a command is run", () => {
   const wanted = {
     "-c": "-- sh -c '…'",
     "-s": "--mode shared",
     "--nonblock": "--no-wait",
     "--timeout": "--wait",
+    "-n=3": "--slots 3",
   };
   for (const [option, want] of Object.entries(wanted)) {
     const message = `Cannot use ${option}: try has no such option; want ${want}`;
