@@ -781,10 +781,12 @@ export class LockTable {
     if (!this.#untold.isEmpty) this.#timers.set(this.#nextTold, now);
   }
 
-  /** Tells the holders that want to know it that a request at another daemon waits for a name in `mode`. */
+  /** Tells the holders that want to know it that another daemon waits for a name in `mode`; NL: none does. */
   awaited(name: string, mode: Mode, now: number): void {
+    // The name keeps its turn, for the next wait.
+    if (this.#awaited.has(name)) this.#awaited.set(name, "NL");
     const { yielding } = this.resources.get(name) ?? {};
-    if (!yielding) return;
+    if (!yielding || mode === "NL") return;
     if (this.#untold.mayTell(yielding.size, now)) {
       return yielding.forEach((holder) => this.#tellOfOutside(holder, mode, now));
     }

@@ -28,7 +28,7 @@ import type { Clock } from "../../base/clock.ts";
 import { Deadlines, type Task, Timers } from "../../base/deadlines.ts";
 import type { Admission, Candidate, Claims } from "../../lock/claims.ts";
 import type { Break, SessionId, SetValue } from "../../lock/commands.ts";
-import { compatible, covers, coversAny, MODE_BIT } from "../../lock/mode.ts";
+import { compatible, covers, coversAny, MODE_BIT, union as unionOf } from "../../lock/mode.ts";
 import { isBelow } from "../../lock/paths.ts";
 import type { LockRequest, Place } from "../../lock/request.ts";
 import { GraceMarks, hasMarks, type Runs, type Slots } from "./grace_marks.ts";
@@ -175,7 +175,6 @@ export class LocalClaims implements Claims {
     const { resource, mode, graceMs: sessionMs, request, competes = false } = wanted;
     const file = this.#files.open(resource.name, now);
     if ("code" in file) return file;
-    if (request?.wanted.yieldNotice) this.#lookForWaiters(file, now);
     if (file.isUnsettled) this.#settle(file, "NL", now);
     // NL conflicts with no other mode.
     const graceMs = mode === "NL" ? 0 : sessionMs;
@@ -187,6 +186,7 @@ export class LocalClaims implements Claims {
     }
     try {
       if (file.record && this.#isPlain(file, file.record, { mode, graceMs })) {
+        if (request?.wanted.yieldNotice) this.#lookForWaiters(file, now);
         return this.#tokens.next(file, mode, this.#head);
       }
       this.#readHead(file);
@@ -204,6 +204,7 @@ export class LocalClaims implements Claims {
       // Marks of other daemons must be checked at every grant.
       if (file.record && file.marks.isBesideOthers(this.#head)) file.record = undefined;
       this.#noteHolder(file, now);
+      if (request?.wanted.yieldNotice) this.#lookForWaiters(file, now);
       if (file.isNew) this.#files.cannotMake = undefined;
       file.isNew = false;
       return token;
@@ -345,9 +346,11 @@ export class LocalClaims implements Claims {
     }
   }
 
+  /** Has a new holder told of waits at other daemons, also of those that have begun already. */
   #lookForWaiters(file: LockFile, now: number): void {
     if (!this.#host || this.#isSole) return;
     this.#yielding.add(file);
+    file.toldOf = "NL";
     if (this.#yieldTask.heapIndex === -1) this.#timers.set(this.#yieldTask, now + YIELD_LOOK_MS);
   }
 
@@ -413,14 +416,14 @@ export class LocalClaims implements Claims {
   /** Tells holders that want to know it that another daemon waits for their lock: once for each wait. */
   #tellYielding(now: number): void {
     for (const file of this.#yielding) {
-      if (file.fd < 0 || file.claim === "NL") {
-        this.#yielding.delete(file);
-        continue;
-      }
-      const bytes = this.#calls.read(file.fd, this.#head, 0);
+      const isHeld = file.fd >= 0 && file.claim !== "NL";
+      if (!isHeld) this.#yielding.delete(file);
+      const bytes = isHeld ? this.#calls.read(file.fd, this.#head, 0) : -1;
       const mode = bytes < 0 ? undefined : this.#notes.awaited(file, this.#head.fill(0, bytes), now);
-      if (mode !== undefined && !file.isAwaited) this.#host?.awaited(file.name, mode, now);
-      file.isAwaited = mode !== undefined;
+      // The notes of several daemons take each other's place.
+      if (mode !== undefined && covers(file.toldOf, mode)) continue;
+      file.toldOf = mode === undefined ? "NL" : unionOf(MODE_BIT[file.toldOf] | MODE_BIT[mode]);
+      this.#host?.awaited(file.name, file.toldOf, now);
     }
     this.#timers.set(this.#yieldTask, this.#yielding.size > 0 ? now + YIELD_LOOK_MS : Infinity);
   }
@@ -428,7 +431,7 @@ export class LocalClaims implements Claims {
   /** Has the holder of a name told again, soon, that another daemon waits for it. */
   tellAgain(name: string): void {
     const file = this.#files.get(name);
-    if (file) file.isAwaited = false;
+    if (file) file.toldOf = "NL";
   }
 
   keptOut({ resource: { name }, mode, request }: Candidate): boolean {
@@ -906,7 +909,7 @@ export interface ArbiterHost {
   askerOf(session: SessionId): Asker | undefined;
   /** Returns a holder of the name here, for people at other daemons. */
   holderOf(name: string): HolderNote | undefined;
-  /** Handles a request at another daemon that waits for a name in `mode`. */
+  /** Handles a request at another daemon that waits for a name in `mode`; NL: none does. */
   awaited(name: string, mode: Mode, now: number): void;
 }
 

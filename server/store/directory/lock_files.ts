@@ -397,8 +397,8 @@ export class LockFile implements Timed {
    */
   leaveUntilMs = 0;
   leftTo: Mode = "NL";
-  /** Whether the holders were told that another daemon waits. */
-  isAwaited = false;
+  /** The union of the waits at other daemons of which all holders were told. */
+  toldOf: Mode = "NL";
   /** The value block at the last grant. */
   value: ValueBlock | undefined = undefined;
   /** When a lock was last granted or weakened (monotonic ms), and whether its holder must still be noted. */

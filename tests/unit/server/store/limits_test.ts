@@ -1,7 +1,7 @@
 import { deepEqual, equal, match } from "node:assert/strict";
 import { namesOfPaths } from "../../../../server/lock/paths.ts";
 import type { SessionId } from "../../../../server/store/store.ts";
-import { StoreBench } from "../../../support/store_bench.ts";
+import { type BenchDaemon, StoreBench } from "../../../support/store_bench.ts";
 import { DirectoryStage, FakeEtcdStage, type StoreStage } from "../../../support/store_stage.ts";
 
 const STAGES = {
@@ -231,4 +231,56 @@ Deno.test("[P-53] [P-86] a crowd of holders is told in turns of a wait at anothe
   equal(told(), 100);
   bench.pass(1_000);
   equal(told(), 200);
+});
+
+const YIELDING = { terms: { yieldNotice: true } };
+
+function yieldedLocks({ effects }: BenchDaemon): number[] {
+  return effects.flatMap((effect) => effect.type === "yield" ? [effect.lock] : []);
+}
+
+Deno.test("[P-53] a holder is told of a stronger wait that follows a weaker one at another daemon", () => {
+  using bench = new StoreBench();
+  const [one, other] = [bench.daemon(), bench.daemon()];
+  one.grant(1, "PW", YIELDING);
+  one.grant(2, "CR", YIELDING);
+  other.wait(1, "PR");
+  other.wait(2, "EX");
+  bench.until(() => yieldedLocks(one).length > 0, 1_000);
+  one.release(1);
+  bench.until(() => other.holds(1), 1_000);
+  other.release(1);
+  bench.pass(3_000);
+  deepEqual(yieldedLocks(one), [1, 2]);
+});
+
+Deno.test("[P-53] a new holder is told of a wait at another daemon, though the last one was told of one", () => {
+  using bench = new StoreBench();
+  const [one, other] = [bench.daemon(), bench.daemon()];
+  for (const lock of [1, 2]) {
+    one.acquire(lock, "EX", { ...YIELDING, waitMs: Infinity });
+    bench.until(() => one.holds(lock), 1_000);
+    other.wait(lock, "EX");
+    bench.until(() => yieldedLocks(one).includes(lock), 1_000);
+    one.release(lock);
+    bench.until(() => other.holds(lock), 1_000);
+    other.release(lock);
+  }
+});
+
+Deno.test("[P-53] a wait at another daemon that has ended before the turn of its name is told to nobody", () => {
+  using bench = new StoreBench();
+  const [one, other] = [bench.daemon(), bench.daemon()];
+  const holding = { session: "s" as SessionId, mode: "PR", waitMs: 0, yieldNotice: true } as const;
+  one.grant(1, "PR", YIELDING);
+  for (let request = 2; request <= 4_100; request++) {
+    one.store.acquire({ ...holding, request, names: [request <= 4_000 ? "x" : "z"] }, bench.nowMs);
+  }
+  one.work();
+  other.wait(1, "EX");
+  other.wait(2, "EX", { name: "z", session: "t" });
+  bench.until(() => yieldedLocks(one).length > 0, 1_000);
+  other.end("t");
+  bench.pass(2_000);
+  equal(yieldedLocks(one).length, 4_000);
 });
