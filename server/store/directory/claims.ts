@@ -186,7 +186,7 @@ export class LocalClaims implements Claims {
     }
     try {
       if (file.record && this.#isPlain(file, file.record, { mode, graceMs })) {
-        if (request?.wanted.yieldNotice) this.#lookForWaiters(file, now);
+        if (request?.wanted.yieldNotice) this.#lookForWaiters(file, mode, now);
         return this.#tokens.next(file, mode, this.#head);
       }
       this.#readHead(file);
@@ -204,7 +204,7 @@ export class LocalClaims implements Claims {
       // Marks of other daemons must be checked at every grant.
       if (file.record && file.marks.isBesideOthers(this.#head)) file.record = undefined;
       this.#noteHolder(file, now);
-      if (request?.wanted.yieldNotice) this.#lookForWaiters(file, now);
+      if (request?.wanted.yieldNotice) this.#lookForWaiters(file, mode, now);
       if (file.isNew) this.#files.cannotMake = undefined;
       file.isNew = false;
       return token;
@@ -293,7 +293,7 @@ export class LocalClaims implements Claims {
     }
     if (place.valueOpen) this.#values.goesOn(file);
     this.#noteHolder(file, now);
-    if (place.request?.wanted.yieldNotice) this.#lookForWaiters(file, now);
+    if (place.request?.wanted.yieldNotice) this.#lookForWaiters(file, place.mode, now);
     return true;
   }
 
@@ -347,10 +347,10 @@ export class LocalClaims implements Claims {
   }
 
   /** Has a new holder told of waits at other daemons, also of those that have begun already. */
-  #lookForWaiters(file: LockFile, now: number): void {
+  #lookForWaiters(file: LockFile, mode: Mode, now: number): void {
     if (!this.#host || this.#isSole) return;
     this.#yielding.add(file);
-    file.toldOf = "NL";
+    if (!compatible(file.toldOf, mode)) file.toldOf = "NL";
     if (this.#yieldTask.heapIndex === -1) this.#timers.set(this.#yieldTask, now + YIELD_LOOK_MS);
   }
 

@@ -392,6 +392,8 @@ export class LockFile implements Timed {
    * the present holders have released it. NL: none.
    */
   yieldsTo: Mode = "NL";
+  /** Until when that holds without another sight of its note: monotonic milliseconds. */
+  yieldsUntilMs = 0;
   /**
    * Until when this daemon leaves the file to one that waits for the mode `leftTo`: monotonic milliseconds.
    */

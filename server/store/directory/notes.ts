@@ -231,13 +231,20 @@ export class WaitNotes {
     // A daemon that waits itself competes with the other waiting ones, once they have had time for a try.
     const isWaiter = competes || (file.awaiting && now >= file.leaveUntilMs);
     if (covered ? now - file.claimedMs < this.#turns.turnMs : isWaiter) return false;
-    if (covered && !compatible(file.yieldsTo, mode)) return true;
     const awaited = this.awaited(file, lines, now);
+    this.#checkYielding(file, awaited, now);
+    if (covered && !compatible(file.yieldsTo, mode)) return true;
     if (awaited === undefined || compatible(awaited, mode)) return false;
-    if (covered) file.yieldsTo = awaited;
+    if (covered) [file.yieldsTo, file.yieldsUntilMs] = [awaited, now + this.#turns.noteFreshMs];
     // By sight a note may be old: the daemon keeps trying meanwhile, and is granted as soon as it is gone.
     else if (!file.awaiting) this.#leaveTo(file, this.#turns.noteAge === "by clock" ? awaited : "NL", now);
     return true;
+  }
+
+  /** Stops yielding to a wait whose note is gone. Not at once: a third daemon may have written over it. */
+  #checkYielding(file: LockFile, awaited: Mode | undefined, now: number): void {
+    if (covers(awaited ?? "NL", file.yieldsTo)) file.yieldsUntilMs = now + this.#turns.noteFreshMs;
+    else if (now >= file.yieldsUntilMs) file.yieldsTo = "NL";
   }
 
   /** Returns the mode for which another daemon waits, if one does. `lines` is the content of the file. */
@@ -261,6 +268,11 @@ export class WaitNotes {
 
   /** Writes a wait note for `mode`, unless there is a recent one. */
   leave(file: LockFile, mode: Mode, now: number): void {
+    if (file.yieldsTo !== "NL" && now >= file.yieldsUntilMs) {
+      const lines = new Uint8Array(NOTE_AT + LINE_BYTES);
+      this.#calls.read(file.fd, lines, 0);
+      this.#checkYielding(file, this.awaited(file, lines, now), now);
+    }
     if (file.yieldsTo !== "NL" || now < file.leaveUntilMs) return;
     const wallMs = this.#clock.wallMs();
     // The difference counts in both directions: a clock that was set back must not keep the note from being

@@ -247,6 +247,9 @@ Deno.test("[P-53] a holder is told of a stronger wait that follows a weaker one 
   other.wait(1, "PR");
   other.wait(2, "EX");
   bench.until(() => yieldedLocks(one).length > 0, 1_000);
+  // It is in nobody's way, so nobody is told again.
+  one.grant(3, "NL", YIELDING);
+  bench.pass(1_000);
   one.release(1);
   bench.until(() => other.holds(1), 1_000);
   other.release(1);

@@ -422,6 +422,40 @@ Deno.test("[P-23] a daemon that must yield keeps granting compatible locks while
   one.grant(3, "NL", { session: "b" });
 });
 
+for (const over of ["local", "nfs"] as const) {
+  for (const end of ["gives up", "is killed", "leaves a weaker wait behind"]) {
+    Deno.test(`[I-15] a daemon whose holder stays yields to a waiter elsewhere until that ${end} (${over})`, () => {
+      using bench = new StoreBench();
+      const [one, other] = [bench.daemon({ over }), bench.daemon({ over })];
+      one.grant(1, "PW");
+      bench.pass(100);
+      other.wait(1, "EX");
+      if (end === "leaves a weaker wait behind") other.wait(1, "PR", { session: "weaker" });
+      bench.pass(100);
+      one.wait(1, "CR", { session: "next" });
+      bench.pass(4_000);
+      ok(!one.holds(1, "next"));
+      if (end === "is killed") other.kill();
+      else other.end();
+      bench.until(() => one.holds(1, "next"), over === "nfs" ? 4_000 : 1_000);
+    });
+  }
+}
+
+Deno.test("[P-53] a daemon that has yielded to a wait that is over tells others of its own waits", () => {
+  using bench = new StoreBench();
+  const [one, other, third] = [bench.daemon(), bench.daemon(), bench.daemon()];
+  one.grant(1, "CR");
+  bench.pass(2 * TURN_MS);
+  third.wait(1, "EX");
+  equal(one.refusal(2, "CR"), "BUSY");
+  third.end();
+  bench.pass(1_000);
+  other.grant(1, "PW", { terms: { yieldNotice: true } });
+  one.wait(3, "PR");
+  bench.until(() => other.effects.some(({ type }) => type === "yield"), 1_000);
+});
+
 Deno.test("a note of a daemon that died keeps nobody away for long", () => {
   using bench = new StoreBench();
   const [one, dead] = [bench.daemon(), bench.daemon()];
