@@ -191,7 +191,7 @@ export class LocalClaims implements Claims {
       }
       this.#readHead(file);
       const waits = this.#marks.keepOut(file, this.#head, { mode, graceMs }, now) ||
-        this.#notes.goFirst(file, this.#head, { mode, covered, competes, now });
+        this.#notes.goFirst(file, this.#head, { mode, before, covered, competes, now });
       if (waits) {
         if (!covered) file.move(before);
         return "outside";

@@ -18,7 +18,7 @@ import type { FileCalls } from "../../../ffi/file_calls.ts";
 import type { Clock } from "../../base/clock.ts";
 import { compatible, covers } from "../../lock/mode.ts";
 import type { Turns } from "./claims.ts";
-import type { LockFile } from "./lock_files.ts";
+import { lockedByOthers, type LockFile } from "./lock_files.ts";
 import { fnv1a, HEAD_BYTES, LINE_BYTES, LockFileError, readMode, readNumber, writeLine } from "./record.ts";
 
 /** Offset of the value block, in bytes. */
@@ -221,20 +221,32 @@ export class WaitNotes {
 
   /**
    * Whether a waiting daemon precedes a grant in `mode`; `lines` is the content of the file, `covered` says
-   * that the claim was there before.
+   * that the claim from `before` is enough for it.
    */
   goFirst(
     file: LockFile,
     lines: Uint8Array,
-    { mode, covered, competes, now }: { mode: Mode; covered: boolean; competes: boolean; now: number },
+    { mode, before, covered, competes, now }: {
+      mode: Mode;
+      before: Mode;
+      covered: boolean;
+      competes: boolean;
+      now: number;
+    },
   ): boolean {
-    // A daemon that waits itself competes with the other waiting ones, once they have had time for a try.
-    const isWaiter = competes || (file.awaiting && now >= file.leaveUntilMs);
-    if (covered ? now - file.claimedMs < this.#turns.turnMs : isWaiter) return false;
+    if (covered && now - file.claimedMs < this.#turns.turnMs) return false;
     const awaited = this.awaited(file, lines, now);
     this.#checkYielding(file, awaited, now);
     if (covered && !compatible(file.yieldsTo, mode)) return true;
     if (awaited === undefined || compatible(awaited, mode)) return false;
+    // A daemon that waits itself competes with the other waiting ones, once they have had a chance.
+    if (!covered && (competes || (file.awaiting && now >= file.leaveUntilMs))) {
+      // They have none while a third one is in their way. If this one is, too, they may wait for this grant.
+      const held = compatible(awaited, before) ? lockedByOthers(this.#calls, file.fd) : "NL";
+      if (typeof held !== "string" || compatible(awaited, held)) return false;
+      this.#leaveTo(file, awaited, now);
+      return true;
+    }
     if (covered) [file.yieldsTo, file.yieldsUntilMs] = [awaited, now + this.#turns.noteFreshMs];
     // By sight a note may be old: the daemon keeps trying meanwhile, and is granted as soon as it is gone.
     else if (!file.awaiting) this.#leaveTo(file, this.#turns.noteAge === "by clock" ? awaited : "NL", now);

@@ -423,6 +423,23 @@ Deno.test("[P-23] a daemon that must yield keeps granting compatible locks while
 });
 
 for (const over of ["local", "nfs"] as const) {
+  Deno.test(`[P-23] a reader does not join one at another daemon while a writer waits at a third (${over})`, () => {
+    using bench = new StoreBench();
+    const [one, other, writer] = [bench.daemon({ over }), bench.daemon({ over }), bench.daemon({ over })];
+    one.grant(1, "PR");
+    writer.wait(1, "EX");
+    bench.pass(100);
+    other.wait(1, "PR");
+    bench.pass(3_000);
+    ok(!other.holds(1));
+    one.release(1);
+    bench.until(() => writer.holds(1) || other.holds(1), 1_000);
+    // There is no common queue.
+    const [first, second] = writer.holds(1) ? [writer, other] : [other, writer];
+    first.release(1);
+    bench.until(() => second.holds(1), 1_000);
+  });
+
   for (const end of ["gives up", "is killed", "leaves a weaker wait behind"]) {
     Deno.test(`[I-15] a daemon whose holder stays yields to a waiter elsewhere until that ${end} (${over})`, () => {
       using bench = new StoreBench();
