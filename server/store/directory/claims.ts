@@ -413,7 +413,7 @@ export class LocalClaims implements Claims {
     }
   }
 
-  /** Tells holders that want to know it that another daemon waits for their lock: once for each wait. */
+  /** Tells holders that want to know it that another daemon waits for their lock ([P-53]). */
   #tellYielding(now: number): void {
     for (const file of this.#yielding) {
       const isHeld = file.fd >= 0 && file.claim !== "NL";

@@ -202,8 +202,9 @@ const NOTE_AT = LINE_BYTES;
  * read together with the token, at no cost. (1) A new request that finds a fresh conflicting note releases
  * the claim and waits, too. (2) A daemon that has had its claim for {@link Turns.turnMs} grants no more locks
  * that conflict with a fresh note. After its last holder it releases the claim, and leaves the file alone for
- * longer than any delay between two tries. Notes only order the daemons; exclusion is the work of the kernel.
- * The note of a dead daemon expires after {@link Turns.noteFreshMs}.
+ * longer than any delay between two tries. (3) A waiting daemon does not join holders elsewhere that keep out
+ * the writer of a fresh note. Notes only order the daemons; exclusion is the work of the kernel. So a note
+ * that cannot be read counts as none. That of a dead daemon expires after {@link Turns.noteFreshMs}.
  */
 export class WaitNotes {
   readonly #calls: FileCalls;

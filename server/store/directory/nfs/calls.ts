@@ -21,7 +21,7 @@ import { fnv1a } from "../record.ts";
 export type Operation =
   /**
    * Strengthen the claim to `union` if needed, and return a token for a grant in `mode`. `tells`: if others
-   * block it, name one of them. `competes`: do not let other waiting daemons go first. `isTry`: it does not
+   * block it, name one of them. `competes`: it is no newcomer among waiting daemons. `isTry`: it does not
    * wait.
    */
   | {
