@@ -191,6 +191,11 @@ export class Conversion implements Timed {
     return this.place.resource;
   }
 
+  /** The mode that is held until the new one is. */
+  get from(): Mode {
+    return this.place.mode;
+  }
+
   /** How long its session outlives its connection, in milliseconds. */
   get graceMs(): number {
     return this.place.graceMs;

@@ -107,6 +107,8 @@ export interface LocalClaimsOptions {
 type Wanted = Pick<Candidate, "mode" | "graceMs"> & {
   readonly resource: { readonly name: string };
   readonly request?: { readonly wanted: { readonly yieldNotice?: boolean | undefined } };
+  /** The present mode of a lock that converts. */
+  readonly from?: Mode;
   /** It has waited for other names, so it is no newcomer at this one. */
   readonly competes?: boolean;
   readonly isTry?: boolean;
@@ -172,7 +174,7 @@ export class LocalClaims implements Claims {
   }
 
   admit(wanted: Wanted, union: Mode, now: number): Admission {
-    const { resource, mode, graceMs: sessionMs, request, competes = false } = wanted;
+    const { resource, mode, graceMs: sessionMs, request, from = "NL", competes = false } = wanted;
     const file = this.#files.open(resource.name, now);
     if ("code" in file) return file;
     if (file.isUnsettled) this.#settle(file, "NL", now);
@@ -181,6 +183,7 @@ export class LocalClaims implements Claims {
     const before = file.claim;
     const covered = before !== "NL" && covers(before, union);
     if (!covered) {
+      if (this.#notes.staysAway(file, { from, union }, now)) return "outside";
       const refused = this.#claim(file, union, now);
       if (refused) return refused;
     }
@@ -191,7 +194,7 @@ export class LocalClaims implements Claims {
       }
       this.#readHead(file);
       const waits = this.#marks.keepOut(file, this.#head, { mode, graceMs }, now) ||
-        this.#notes.goFirst(file, this.#head, { mode, before, covered, competes, now });
+        this.#notes.goFirst(file, this.#head, { from, mode, before, covered, competes, now });
       if (waits) {
         if (!covered) file.move(before);
         return "outside";
@@ -648,7 +651,6 @@ export class LocalClaims implements Claims {
 
   /** Strengthens the claim on a file, and ensures that the file still has its name. */
   #claim(file: LockFile, union: Mode, now: number): "outside" | Fault | undefined {
-    if (now < file.leaveUntilMs && !compatible(file.leftTo, union)) return "outside";
     // From CW to PR or back: the remaining holders have CR at most.
     const isWeaker = !covers(union, file.claim) || !covers(union, file.marks.mode);
     if (isWeaker && !this.#marks.weaken(file, "CR")) {

@@ -222,12 +222,13 @@ export class WaitNotes {
 
   /**
    * Whether a waiting daemon precedes a grant in `mode`; `lines` is the content of the file, `covered` says
-   * that the claim from `before` is enough for it.
+   * that the claim from `before` is enough for it. `from` is the mode of a lock that converts, else NL.
    */
   goFirst(
     file: LockFile,
     lines: Uint8Array,
-    { mode, before, covered, competes, now }: {
+    { from, mode, before, covered, competes, now }: {
+      from: Mode;
       mode: Mode;
       before: Mode;
       covered: boolean;
@@ -238,7 +239,9 @@ export class WaitNotes {
     if (covered && now - file.claimedMs < this.#turns.turnMs) return false;
     const awaited = this.awaited(file, lines, now);
     this.#checkYielding(file, awaited, now);
-    if (covered && !compatible(file.yieldsTo, mode)) return true;
+    // A wait for the lock that converts cannot go first, nor can those behind it.
+    if (!compatible(awaited ?? "NL", from)) return false;
+    if (covered && compatible(file.yieldsTo, from) && !compatible(file.yieldsTo, mode)) return true;
     if (awaited === undefined || compatible(awaited, mode)) return false;
     // A daemon that waits itself competes with the other waiting ones, once they have had a chance.
     if (!covered && (competes || (file.awaiting && now >= file.leaveUntilMs))) {
@@ -252,6 +255,11 @@ export class WaitNotes {
     // By sight a note may be old: the daemon keeps trying meanwhile, and is granted as soon as it is gone.
     else if (!file.awaiting) this.#leaveTo(file, this.#turns.noteAge === "by clock" ? awaited : "NL", now);
     return true;
+  }
+
+  /** Whether the file is left to a wait that a claim of `union` would keep out, and a lock in `from` not. */
+  staysAway(file: LockFile, { from, union }: { from: Mode; union: Mode }, now: number): boolean {
+    return now < file.leaveUntilMs && compatible(file.leftTo, from) && !compatible(file.leftTo, union);
   }
 
   /** Stops yielding to a wait whose note is gone. Not at once: a third daemon may have written over it. */

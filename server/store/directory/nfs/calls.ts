@@ -22,7 +22,7 @@ export type Operation =
   /**
    * Strengthen the claim to `union` if needed, and return a token for a grant in `mode`. `tells`: if others
    * block it, name one of them. `competes`: it is no newcomer among waiting daemons. `isTry`: it does not
-   * wait.
+   * wait. `from`: the present mode of a lock that converts.
    */
   | {
     readonly op: "admit";
@@ -31,6 +31,7 @@ export type Operation =
     readonly union: Mode;
     readonly graceMs: number;
     readonly tells: boolean;
+    readonly from?: Mode;
     readonly competes?: boolean;
     readonly isTry?: boolean;
     readonly isOnly?: boolean;

@@ -185,12 +185,8 @@ export class ClaimHost {
     const file = this.#files.get(name);
     switch (operation.op) {
       case "admit": {
-        const { mode, union, graceMs, competes = false, isTry = false, isOnly = false } = operation;
-        return this.#admitted(
-          name,
-          this.#claims.admit({ resource: { name }, mode, graceMs, competes, isTry, isOnly }, union, now),
-          operation,
-        );
+        const admission = this.#claims.admit({ ...operation, resource: { name } }, operation.union, now);
+        return this.#admitted(name, admission, operation);
       }
       case "reclaim":
         return this.#admitted(name, this.#reclaim(operation, now), { tells: false });

@@ -234,8 +234,9 @@ export class NfsClaims implements Arbiter {
       this.#calmIfDone(claim);
       this.#forgetIfIdle(claim);
     };
-    const operation: Operation = { op: "admit", name, mode, union, graceMs, tells, competes, isTry, isOnly };
-    this.#send(claim, operation, (answer) => {
+    const from = candidate instanceof Place ? "NL" : candidate.from;
+    const operation = { name, from, mode, union, graceMs, tells, competes, isTry, isOnly };
+    this.#send(claim, { op: "admit", ...operation }, (answer) => {
       const isGranted = this.#asked.has(asked) && typeof this.#judge(asked, answer) === "number";
       // Now, and only now: while the journal is written the claim may be lost, or get a newer value.
       if (isGranted && answer.type === "granted") this.#believe(claim, answer, session);

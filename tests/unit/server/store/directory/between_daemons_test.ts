@@ -32,6 +32,15 @@ import { friends } from "../../../../support/lock_model_parts.ts";
 import { severalDaemonsSuite } from "../../../../support/several_daemons_suite.ts";
 import { type BenchDaemon, StoreBench } from "../../../../support/store_bench.ts";
 
+/** Converts lock 1 without a wait; returns the type of the answer, or its code. */
+function tryToConvert(bench: StoreBench, daemon: BenchDaemon, mode: Mode): string | undefined {
+  const request = 100 + daemon.effects.length;
+  daemon.store.convert({ session: "s" as SessionId, request, lock: 1, mode, waitMs: 0 }, bench.nowMs);
+  daemon.work();
+  const answer = daemon.effects.find((one) => "request" in one && one.request === request);
+  return answer?.type === "refused" ? answer.code : answer?.type;
+}
+
 /** A new daemon's view on which modes it could be given now. */
 function possible(daemon: BenchDaemon, firstId: number): Mode[] {
   return MODES.filter((mode, index) => {
@@ -438,6 +447,38 @@ for (const over of ["local", "nfs"] as const) {
     const [first, second] = writer.holds(1) ? [writer, other] : [other, writer];
     first.release(1);
     bench.until(() => second.holds(1), 1_000);
+  });
+
+  for (const reader of ["nowhere", "at its daemon", "at a third daemon"]) {
+    for (const newcomers of [0, 1]) {
+      Deno.test(`[P-39] a conversion goes before a wait elsewhere for its lock: a reader ${reader}, ${newcomers} behind (${over})`, () => {
+        using bench = new StoreBench();
+        const [one, writer, third] = [bench.daemon({ over }), bench.daemon({ over }), bench.daemon({ over })];
+        one.grant(1, "CR");
+        if (reader !== "nowhere") (reader === "at its daemon" ? one : third).grant(2, "PR");
+        bench.pass(100);
+        writer.wait(1, "EX");
+        bench.pass(100);
+        if (newcomers) one.wait(3, "PR");
+        equal(tryToConvert(bench, one, "PR"), "converted");
+        bench.pass(10);
+        ok(!one.holds(3));
+        one.end();
+        third.end();
+        bench.until(() => writer.holds(1), 1_000);
+      });
+    }
+  }
+
+  Deno.test(`[P-39] a lock that converts down and up again lets a waiter elsewhere have its turn (${over})`, () => {
+    using bench = new StoreBench();
+    const [one, other] = [bench.daemon({ over }), bench.daemon({ over })];
+    one.grant(1, "PW");
+    other.wait(1, "PW");
+    bench.pass(100);
+    equal(tryToConvert(bench, one, "CR"), "converted");
+    equal(tryToConvert(bench, one, "PW"), "BUSY");
+    bench.until(() => other.holds(1), 1_000);
   });
 
   for (const end of ["gives up", "is killed", "leaves a weaker wait behind"]) {
