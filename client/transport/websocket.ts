@@ -58,7 +58,7 @@ export function webSocketOpener(url: URL, signal: AbortSignal, webSocket?: WebSo
 
 function globalMaker(url: URL): WebSocketMaker {
   if (typeof WebSocket !== "undefined") return WebSocket;
-  const hint = "use a distrilock:// address, or the option webSocket";
+  const hint = "use distrilock://, Node 22, or the option webSocket";
   throw unsupported(`Cannot open ${url}: this runtime has no WebSocket, ${hint}`);
 }
 

@@ -628,11 +628,17 @@ class Lock:
             if self._is_late:
                 self.check()
                 self._insist(lambda: self._heed(lambda: answer(self._ask_to_renew())), until)
+            self.check()
         except LockTimeout:
             self._session.send(_Request("cancel", {"request": self._id}))
             self._released()
             raise
-        self.check()
+        except LockLost as error:
+            # Its caller still waits, and has nothing to lose: an outage ends this wait as it ends any other.
+            is_outage = str(self._why).startswith("store") or _now() >= self._session.valid_until
+            if is_outage and self._session.end is None and not _is_interrupt(error):
+                raise LockError(str(error), "STORE_UNAVAILABLE") from error
+            raise
         if self._options.get("on_yield"):
             self._session.run(self._hand_over)
 

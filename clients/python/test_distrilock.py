@@ -1033,6 +1033,18 @@ class ClockTest(unittest.TestCase):
             with distrilock.connect([first.url, second.url]) as client:
                 self.assertTrue(client.acquire("a", max_hold=10).held)
 
+    def test_grant_that_the_store_loses_before_it_is_confirmed_is_an_outage_and_no_loss(self) -> None:
+        def lose() -> str:
+            push = {"push": "lost", "lock": server.request["lock"], "name": "a", "reason": "store"}
+            server.connection.sendall(json.dumps(push).encode() + b"\n")
+            return "NOT_HELD"
+
+        with FakeServer({}) as server, distrilock.connect(server.url) as client:
+            server.before.update(acquire=lambda: time.sleep(0.2), renew=lose)
+            with self.assertRaises(distrilock.LockError) as refusal:
+                client.acquire("a", max_hold=10)
+            self.assertEqual(refusal.exception.code, "STORE_UNAVAILABLE")
+
     def test_error_of_a_signal_handler_is_not_taken_for_the_answer(self) -> None:
         calls: List[Tuple[str, Callable[[distrilock.Client], object]]] = [
             ("acquire", lambda client: client.once("a", id, every=60, wait=PATIENCE)),
@@ -1297,7 +1309,9 @@ class ClockTest(unittest.TestCase):
                         if ping:
                             self.assertTrue(client.acquire("a").held)
                         else:
-                            self.assertRaises(distrilock.LockLost, client.acquire, "a")
+                            with self.assertRaises(distrilock.LockError) as refusal:
+                                client.acquire("a")
+                            self.assertEqual(refusal.exception.code, "STORE_UNAVAILABLE")
 
     def test_client_that_stood_still_for_longer_than_its_grace_says_bye(self) -> None:
         really = distrilock._now

@@ -246,7 +246,10 @@ Deno.test({
     const output = await runProgram("node", ["--input-type=module", "--eval", program], {
       cwd: project!.path,
     });
-    match(output, /^ConnectionError Cannot connect to ws:.* has no WebSocket, .* the option webSocket\n$/);
+    match(
+      output,
+      /^ConnectionError Cannot connect to ws:.* has no WebSocket, .* Node 22, or the option webSocket\n$/,
+    );
   },
 });
 
