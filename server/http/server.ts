@@ -21,6 +21,7 @@ import type { Converse, Dialects } from "../dialect/conversation.ts";
 import { isGob } from "../dialect/legacy.ts";
 import { accessOf, type Gate, isAccess } from "../session/access.ts";
 import {
+  BACKLOG,
   decrypt,
   listenError,
   secureContext,
@@ -44,8 +45,6 @@ import {
 
 /** Interval for checking unfinished requests, and whether connections are accepted, in milliseconds. */
 const CHECK_INTERVAL_MS = 1_000;
-/** Connections that wait to be accepted, at most: the default of `node:http`. */
-const BACKLOG = 511;
 /**
  * How much a connection may send while an earlier request is being answered, in bytes. A client that exceeds
  * it is disconnected. A pause in reading instead would hide a disconnect.
@@ -165,7 +164,7 @@ export class HttpServer {
     const { hostname, port, connections } = this.#options;
     const { promise, resolve, reject } = Promise.withResolvers<void>();
     this.#server.once("error", reject);
-    this.#server.listen({ host: hostname, port }, resolve);
+    this.#server.listen({ host: hostname, port, backlog: BACKLOG }, resolve);
     try {
       await promise;
     } catch (error) {

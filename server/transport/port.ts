@@ -24,6 +24,11 @@ export interface TlsCredentials {
 const ACCEPT_PAUSE_MS = 10;
 /** After so many accepts the other sockets have a turn: a flood of connections would keep them waiting. */
 const ACCEPTS_MAX = 16;
+/**
+ * Connections that wait to be accepted, at most; the kernel lowers it to `somaxconn` (listen(2)). Beyond that
+ * it drops attempts, which their senders repeat after 1, 2, 4, … seconds, without a place in line.
+ */
+export const BACKLOG = 65_535;
 
 /** First byte of a TLS connection: a record with a part of the handshake (RFC 8446 section 5.1). */
 export const TLS_HANDSHAKE = 0x16;
@@ -75,7 +80,7 @@ export class Port {
   static open({ hostname, port }: { hostname: string; port: number }, credentials?: TlsCredentials): Port {
     const context = credentials && secureContext(credentials);
     try {
-      return new Port(Deno.listen({ hostname, port }), context);
+      return new Port(Deno.listen({ hostname, port, tcpBacklog: BACKLOG }), context);
     } catch (error) {
       throw listenError(error, { hostname, port });
     }

@@ -15,15 +15,18 @@ import {
   startDaemonProcess,
   temporaryDirectory,
 } from "../support/daemon.ts";
+import { codeBlocks } from "../support/document_code.ts";
 import { eventually, within } from "../support/eventually.ts";
 import { countCalls, turnsPass } from "../support/stage_steps.ts";
 import { pause } from "../support/storm_players.ts";
 import { type Greedy, type GreedyKind, startGreedy } from "../support/greedy.ts";
 import { readToEnd } from "../support/hostile_input.ts";
+import { NO_SPACES } from "../support/net_spaces.ts";
 import { rawHttp, UPGRADE } from "../support/raw_http.ts";
 import { connectRaw, type RawPeer, type Transport, TRANSPORTS } from "../support/raw_peer.ts";
 import { OPCODE, RawWebSocket, webSocketBytes } from "../support/raw_web_socket.ts";
 import { RestPeer } from "../support/rest_peer.ts";
+import { runTool } from "../support/tools.ts";
 
 const RENEWALS = 9;
 
@@ -97,6 +100,42 @@ Deno.test("[P-86] a flood of connections holds up nobody who is connected", asyn
   }
   ok(most < 5_000, `${most} connections before the answer to a renewal`);
 });
+
+/** Connects from an address to a port, so many times. With a timeout of 0 it waits for no answer. */
+const CONNECTS = `import socket, sys
+source, port, count, timeout = sys.argv[1], *map(int, sys.argv[2:])
+for _ in range(count):
+    with socket.socket() as one:
+        one.settimeout(timeout)
+        one.bind((source, 0))
+        (one.connect if timeout else one.connect_ex)(("127.0.0.1", port))`;
+
+for (const kind of ["tcpPort", "httpPort"] as const) {
+  Deno.test({
+    name: `[H-23] new connections wait in line, also beside a flood if the firewall gives shares (${kind})`,
+    ignore: NO_SPACES !== undefined,
+    async fn() {
+      if (!await runTool("nft", ["--version"]) || !await runTool("python3", ["--version"])) return;
+      using directory = temporaryDirectory();
+      const alone = ["unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"];
+      await using daemon = await startDaemonProcess(directory.path, [], {}, [], alone);
+      const run = async (...words: string[]) =>
+        deepEqual(await runTool("nsenter", ["--net", `--target=${daemon.pid}`, ...words]), {
+          code: 0,
+          text: "",
+        });
+      const connects = (source: string, count: number, seconds: number) =>
+        run("python3", "-c", CONNECTS, source, `${daemon[kind]}`, `${count}`, `${seconds}`);
+      daemon.kill("SIGSTOP");
+      await connects("127.0.0.2", 600, 10);
+      const page = Deno.readTextFileSync(new URL("../../docs/operations.md", import.meta.url));
+      const { text } = codeBlocks(page, "sh").find(({ text }) => text.startsWith("nft "))!;
+      await run("sh", "-c", text.replace("13123, 13124", `${daemon.tcpPort}, ${daemon.httpPort}`));
+      await connects("127.0.0.3", 5_000, 0);
+      await connects("127.0.0.2", 100, 10);
+    },
+  });
+}
 
 for (const transport of TRANSPORTS) {
   Deno.test(`[P-86] connections that end at once, with many locks, hold nobody up (${transport})`, async () => {
