@@ -399,6 +399,8 @@ export class LockFile implements Timed {
    */
   leaveUntilMs = 0;
   leftTo: Mode = "NL";
+  /** When the claim last became weaker without ending: monotonic milliseconds. */
+  weakenedMs = -Infinity;
   /** The union of the waits at other daemons of which all holders were told. */
   toldOf: Mode = "NL";
   /** The value block at the last grant. */

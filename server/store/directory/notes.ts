@@ -239,8 +239,7 @@ export class WaitNotes {
     if (covered && now - file.claimedMs < this.#turns.turnMs) return false;
     const awaited = this.awaited(file, lines, now);
     this.#checkYielding(file, awaited, now);
-    // A wait for the lock that converts cannot go first, nor can those behind it.
-    if (!compatible(awaited ?? "NL", from)) return false;
+    if (this.#passes(file, from, awaited ?? "NL", now)) return false;
     if (covered && compatible(file.yieldsTo, from) && !compatible(file.yieldsTo, mode)) return true;
     if (awaited === undefined || compatible(awaited, mode)) return false;
     // A daemon that waits itself competes with the other waiting ones, once they have had a chance.
@@ -257,9 +256,18 @@ export class WaitNotes {
     return true;
   }
 
-  /** Whether the file is left to a wait that a claim of `union` would keep out, and a lock in `from` not. */
+  /** Whether the file is left to a wait that a claim of `union` would keep out. */
   staysAway(file: LockFile, { from, union }: { from: Mode; union: Mode }, now: number): boolean {
-    return now < file.leaveUntilMs && compatible(file.leftTo, from) && !compatible(file.leftTo, union);
+    const { leaveUntilMs, leftTo } = file;
+    return now < leaveUntilMs && !compatible(leftTo, union) && !this.#passes(file, from, leftTo, now);
+  }
+
+  /**
+   * Whether the conversion of a lock in `from` goes before a wait, since that waits for this very lock. Not
+   * just after the claim became weaker: a note tells of one wait only, and others may fit now.
+   */
+  #passes(file: LockFile, from: Mode, awaited: Mode, now: number): boolean {
+    return !compatible(awaited, from) && now >= file.weakenedMs + this.#turns.leaveMs;
   }
 
   /** Stops yielding to a wait whose note is gone. Not at once: a third daemon may have written over it. */
@@ -277,6 +285,7 @@ export class WaitNotes {
 
   /** Handles a claim that was weakened to `union`: if it is another daemon's turn, the file is left alone. */
   yield(file: LockFile, union: Mode, now: number): void {
+    if (union !== "NL") file.weakenedMs = now;
     if (file.yieldsTo === "NL" || !compatible(file.yieldsTo, union)) return;
     this.#leaveTo(file, file.yieldsTo, now);
     file.yieldsTo = "NL";

@@ -235,7 +235,9 @@ export class NfsClaims implements Arbiter {
       this.#forgetIfIdle(claim);
     };
     const from = candidate instanceof Place ? "NL" : candidate.from;
-    const operation = { name, from, mode, union, graceMs, tells, competes, isTry, isOnly };
+    // Beside NL and CR a stronger lock may be asked for, and refused: that must not keep these out.
+    const needed = covers("CR", mode) ? mode : union;
+    const operation = { name, from, mode, union: needed, graceMs, tells, competes, isTry, isOnly };
     this.#send(claim, { op: "admit", ...operation }, (answer) => {
       const isGranted = this.#asked.has(asked) && typeof this.#judge(asked, answer) === "number";
       // Now, and only now: while the journal is written the claim may be lost, or get a newer value.

@@ -470,16 +470,18 @@ for (const over of ["local", "nfs"] as const) {
     }
   }
 
-  Deno.test(`[P-39] a lock that converts down and up again lets a waiter elsewhere have its turn (${over})`, () => {
-    using bench = new StoreBench();
-    const [one, other] = [bench.daemon({ over }), bench.daemon({ over })];
-    one.grant(1, "PW");
-    other.wait(1, "PW");
-    bench.pass(100);
-    equal(tryToConvert(bench, one, "CR"), "converted");
-    equal(tryToConvert(bench, one, "PW"), "BUSY");
-    bench.until(() => other.holds(1), 1_000);
-  });
+  for (const [low, ...waits] of [["CR", "PW"], ["CW", "PR", "CR"], ["PR", "PW", "CR"]] as const) {
+    Deno.test(`[P-39] a lock that converts to ${low} and up again leaves a turn to ${waits} elsewhere (${over})`, () => {
+      using bench = new StoreBench();
+      const [one, other] = [bench.daemon({ over }), bench.daemon({ over })];
+      one.grant(1, "EX");
+      waits.forEach((mode, index) => other.wait(index + 1, mode));
+      bench.pass(100);
+      equal(tryToConvert(bench, one, low), "converted");
+      equal(tryToConvert(bench, one, "EX"), "BUSY");
+      bench.until(() => other.holds(waits.length), 1_000);
+    });
+  }
 
   for (const end of ["gives up", "is killed", "leaves a weaker wait behind"]) {
     Deno.test(`[I-15] a daemon whose holder stays yields to a waiter elsewhere until that ${end} (${over})`, () => {
@@ -498,6 +500,20 @@ for (const over of ["local", "nfs"] as const) {
       bench.until(() => one.holds(1, "next"), over === "nfs" ? 4_000 : 1_000);
     });
   }
+}
+
+for (const mode of ["NL", "CR"] as const) {
+  Deno.test(`[I-15] on NFS a try in ${mode} is not refused with a stronger one that is under way`, () => {
+    using bench = new StoreBench();
+    const [one, other] = [bench.daemon({ over: "nfs" }), bench.daemon({ over: "nfs" })];
+    one.grant(1, "PW");
+    other.grant(1, "EX", { name: "y" });
+    const session = "s" as SessionId;
+    other.store.acquire({ session, request: 2, names: ["x"], mode: "PR", waitMs: 0 }, bench.nowMs);
+    other.grant(3, mode);
+    equal(other.answer(2)?.type, "refused");
+    equal(one.outside(), mode === "NL" ? null : mode);
+  });
 }
 
 Deno.test("[P-53] a daemon that has yielded to a wait that is over tells others of its own waits", () => {
