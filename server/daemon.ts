@@ -122,6 +122,8 @@ export class Daemon {
   readonly #reloads = new Reloads();
   #timer: ReturnType<typeof setTimeout> | undefined;
   #timerDueMs = Infinity;
+  /** Whether the timer waits for a look at the sockets. */
+  #isResting = false;
   #isWoken = false;
   #drained: { readonly promise: Promise<void>; resolve(): void } | undefined;
   #stopped: Promise<void> | undefined;
@@ -320,15 +322,27 @@ export class Daemon {
   #afterTurn(): void {
     const { store, timers, sessions } = this.#opened;
     if (this.#drained && sessions.isDrained()) this.#drained.resolve();
-    if (this.#stopped) return;
+    if (this.#stopped || this.#isResting) return;
     const dueMs = Math.min(timers.nextMs(), store.nextDueMs);
     if (dueMs >= this.#timerDueMs) return;
     clearTimeout(this.#timer);
     this.#timerDueMs = dueMs;
     const delayMs = Math.min(Math.max(0, dueMs - this.#clock.now()), TIMER_MS_MAX);
-    this.#timer = setTimeout(() => this.#connections.turn(() => this.#tick()), delayMs);
+    this.#timer = setTimeout(() => this.#onTimer(), delayMs);
     // Without ports the daemon is part of another program, whose client keeps it alive while it waits.
     if (!this.addresses.tcp && !this.addresses.http) Deno.unrefTimer(this.#timer);
+  }
+
+  /** Does what is due. The rest waits for the sockets, which get no turn between timers that are due. */
+  async #onTimer(): Promise<void> {
+    this.#connections.turn(() => this.#tick());
+    if (this.#timerDueMs > this.#clock.now()) return;
+    clearTimeout(this.#timer);
+    this.#timerDueMs = Infinity;
+    this.#isResting = true;
+    await this.#connections.scheduler.nextLook();
+    this.#isResting = false;
+    this.#afterTurn();
   }
 
   #tick(): void {

@@ -86,8 +86,14 @@ export class HttpRequest {
   /** Records that the connection has finished this request. */
   end({ isSent }: { readonly isSent: boolean }): void {
     if (isSent) return;
-    this.#left.abort();
+    this.abort();
     this.onUnsent?.();
+  }
+
+  /** Records that its client has left. */
+  abort(): void {
+    // With a reason, since making the default one takes time.
+    this.#left.abort("left");
   }
 
   /**

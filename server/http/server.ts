@@ -22,6 +22,7 @@ import { isGob } from "../dialect/legacy.ts";
 import { accessOf, type Gate, isAccess } from "../session/access.ts";
 import {
   BACKLOG,
+  CLOSE_MS,
   decrypt,
   listenError,
   secureContext,
@@ -30,7 +31,13 @@ import {
   type TlsCredentials,
   wrongPortAnswer,
 } from "../transport/port.ts";
-import { type Client, type Connections, type HttpConnection, httpShare } from "../transport/connections.ts";
+import {
+  type Client,
+  type Connections,
+  endsShare,
+  type HttpConnection,
+  httpShare,
+} from "../transport/connections.ts";
 import { acceptWebSocket, upgradeFault } from "../transport/websocket.ts";
 import { errorAsFalse } from "./double_dutch.ts";
 import { problemAnswer, Refusal } from "./problem.ts";
@@ -257,6 +264,9 @@ export class HttpServer {
         outgoing.once("prefinish", awaitReading);
         // A stream may begin with many events.
         await connection.inShare(() => send(answer, outgoing, { more, setUnsent }));
+      } else if (connection.isEnding) {
+        // A grant would count as sent, and be nobody's for its ttl.
+        connection.cut();
       } else {
         send(answer, outgoing, { more });
         if (!outgoing.destroyed) setUnsent(body.length);
@@ -281,10 +291,13 @@ export class HttpServer {
         if (!connection.isRefused) return work();
         throw new Refusal({ code: "CANCELLED", message: "Cannot answer: the connection was refused" });
       });
+    connection.unanswered = request;
+    if (connection.isEnding) request.abort();
     const answer = await request.inShare(() => this.#route(request, connection)).catch((error) => {
       if (!(error instanceof Refusal)) throw error;
       return problemAnswer(error.error);
     });
+    connection.unanswered = undefined;
     return await this.#afterPause(errorAsFalse(request.path, answer));
   }
 
@@ -492,6 +505,10 @@ class Connection implements HttpConnection, Client {
   response: ServerResponse | undefined;
   /** Whether it was told that its bytes are no HTTP. That takes the place of any answer that it is owed. */
   isRefused = false;
+  /** Whether its peer has hung up, and that waits for its turn. */
+  isEnding = false;
+  /** The request that is being carried out. */
+  unanswered: HttpRequest | undefined;
   /** The request after which it is closed, and nothing is parsed. */
   last: IncomingMessage | undefined;
   /** The first bytes that were parsed since the last answer: they tell in which form to refuse a request. */
@@ -519,6 +536,23 @@ class Connection implements HttpConnection, Client {
     socket.once("close", () => this.#closed.abort("closed"));
     this.peer = socket.remoteAddress ?? "";
     this.#connections = connections;
+    const destroy = socket.destroy.bind(socket);
+    socket.destroy = (error?: Error & { readonly syscall?: string }) => {
+      if (error?.syscall !== "read") return destroy(error);
+      this.#endInTurn(() => destroy(error));
+      return socket;
+    };
+  }
+
+  /** Handles the peer's end or reset in its share of the time: the runtime reports thousands in one piece. */
+  #endInTurn(end: () => void): void {
+    this.isEnding = true;
+    void this.#connections.scheduler.run(endsShare(this.peer), () => {
+      this.isEnding = false;
+      end();
+    }, { afterMs: CLOSE_MS, signal: this.#closed.signal });
+    // It must not be granted a lock meanwhile.
+    if (this.isEnding) this.unanswered?.abort();
   }
 
   /**
@@ -536,7 +570,9 @@ class Connection implements HttpConnection, Client {
     this.#parse = parse;
     this.#hasParser = () => parsing.parser === parser;
     socket.off("end", finish);
-    socket.on("end", () => this.#hasParser() && finish());
+    const end = () => this.#hasParser() && finish();
+    // The end of TLS has had its turn.
+    socket.on("end", socket === this.socket ? () => this.#endInTurn(end) : end);
     const receive = (bytes: Buffer) => {
       this.#unread = this.#unread.length === 0 ? bytes : Buffer.concat([this.#unread, bytes]);
       void this.#parseNext();

@@ -2,9 +2,10 @@
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { Buffer } from "node:buffer";
 import { once } from "node:events";
-import { connect as connectTcp } from "node:net";
+import { connect as connectTcp, type Socket } from "node:net";
 import { connect as connectTls } from "node:tls";
 import { connect } from "../../client/mod.ts";
+import type { DaemonStatus } from "../../client/protocol/messages.ts";
 import { Scheduler } from "../../server/transport/connections.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
 import { hasOpenssl, startTlsDaemon } from "../support/certificates.ts";
@@ -177,6 +178,77 @@ for (const transport of TRANSPORTS) {
     await eventually("all have ended", async () => await holders(++id) === 0);
   });
 }
+
+/** Opens connections to the HTTP port, each of which sends a text. */
+async function httpCrowd({ httpPort }: Place, count: number, text = ""): Promise<Socket[] & Disposable> {
+  const sockets: Socket[] = [];
+  while (sockets.length < count) {
+    const socket = connectTcp({ host: "127.0.0.1", port: httpPort });
+    await once(socket, "connect");
+    socket.write(text);
+    sockets.push(socket);
+  }
+  return Object.assign(sockets, { [Symbol.dispose]: () => sockets.forEach((socket) => socket.destroy()) });
+}
+
+// In these tests the daemon is in this thread, so that the load of the machine does not change the counts.
+for (const end of ["destroy", "resetAndDestroy"] as const) {
+  Deno.test(`[P-86] HTTP connections that end at once hold nobody up, and none gets a lock (${end})`, async () => {
+    using directory = temporaryDirectory();
+    await using daemon = await startDaemon(directory.path);
+    await using polite = await connectRaw(daemon, "tcp");
+    let id = 2;
+    await polite.ask({ id, op: "acquire", name: "a" });
+    const counts = async () =>
+      (await polite.ask({ id: ++id, op: "status" })).counts as DaemonStatus["counts"];
+    using silent = await httpCrowd(daemon, 900);
+    // A grant with this header would be kept for a repetition.
+    const body = JSON.stringify({ name: "a", wait: 300_000, ttl: 300_000 });
+    const head = "POST /v1/locks HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n" +
+      `Idempotency-Key: k\r\nContent-Length: ${body.length}\r\n\r\n`;
+    using waiter = await httpCrowd(daemon, 1, head + body);
+    await eventually("it waits", async () => (await counts()).waiters === 1);
+    for (const socket of [...silent, ...waiter]) socket[end]();
+    const seen = new Set([(await counts()).connections]);
+    await polite.ask({ id: ++id, op: "release", lock: 2 });
+    await within(
+      "all have ended",
+      (async () => {
+        while (!seen.has(1)) seen.add((await counts()).connections);
+      })(),
+    );
+    ok(seen.size > 5, `they ended in one piece: ${[...seen]}`);
+    await eventually("the lock is free", async () => (await counts()).locks === 0);
+  });
+}
+
+Deno.test("[P-87] others are answered while many event streams are told of many events", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path);
+  await using client = await connect(daemon.url);
+  await using polite = await connectRaw(daemon, "tcp");
+  const names = Array.from({ length: 640 }, (_, index) => `n${index}`);
+  await Promise.all(names.map((name) => client.acquire(name)));
+  using streams = await httpCrowd(daemon, 150, "GET /v1/events HTTP/1.1\r\nHost: localhost\r\n\r\n");
+  await Promise.all(streams.map((socket) => once(socket, "data")));
+  const told = new Set<Socket>();
+  for (const socket of streams) socket.on("data", (bytes) => bytes.includes("n300") && told.add(socket));
+  const closed = client.close();
+  const seen = new Set<number>();
+  await within(
+    "all are told",
+    (async () => {
+      for (let id = 2; told.size < streams.length; seen.add(told.size)) {
+        await polite.ask({
+          id: id++,
+          op: "ping",
+        });
+      }
+    })(),
+  );
+  await closed;
+  ok(seen.size > 5, `they were told in one piece: ${[...seen]}`);
+});
 
 Deno.test("[P-86] an access key has one share of the time, however its header is written", async () => {
   using directory = temporaryDirectory();
