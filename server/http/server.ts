@@ -264,9 +264,6 @@ export class HttpServer {
         outgoing.once("prefinish", awaitReading);
         // A stream may begin with many events.
         await connection.inShare(() => send(answer, outgoing, { more, setUnsent }));
-      } else if (connection.isEnding) {
-        // A grant would count as sent, and be nobody's for its ttl.
-        connection.cut();
       } else {
         send(answer, outgoing, { more });
         if (!outgoing.destroyed) setUnsent(body.length);
@@ -292,7 +289,7 @@ export class HttpServer {
         throw new Refusal({ code: "CANCELLED", message: "Cannot answer: the connection was refused" });
       });
     connection.unanswered = request;
-    if (connection.isEnding) request.abort();
+    if (connection.hasHungUp) request.abort();
     const answer = await request.inShare(() => this.#route(request, connection)).catch((error) => {
       if (!(error instanceof Refusal)) throw error;
       return problemAnswer(error.error);
@@ -505,8 +502,8 @@ class Connection implements HttpConnection, Client {
   response: ServerResponse | undefined;
   /** Whether it was told that its bytes are no HTTP. That takes the place of any answer that it is owed. */
   isRefused = false;
-  /** Whether its peer has hung up, and that waits for its turn. */
-  isEnding = false;
+  /** Whether its peer has closed or reset it. */
+  hasHungUp = false;
   /** The request that is being carried out. */
   unanswered: HttpRequest | undefined;
   /** The request after which it is closed, and nothing is parsed. */
@@ -517,6 +514,7 @@ class Connection implements HttpConnection, Client {
   #unread: Buffer = NOTHING;
   /** Whether it is being parsed, or waits for that. */
   #isParsing = false;
+  #isWebSocket = false;
   /** Stops reading. */
   #leave = () => {};
   /** Reads on after a pause. */
@@ -536,23 +534,29 @@ class Connection implements HttpConnection, Client {
     socket.once("close", () => this.#closed.abort("closed"));
     this.peer = socket.remoteAddress ?? "";
     this.#connections = connections;
+    // Below TLS, whose end may wait long for its turn. The listener of `node:http` has to stay the last.
+    socket.prependListener("end", () => this.#hungUp());
     const destroy = socket.destroy.bind(socket);
     socket.destroy = (error?: Error & { readonly syscall?: string }) => {
       if (error?.syscall !== "read") return destroy(error);
+      // A session ends in its own share. Without the error: writing its stack takes half of the time.
+      if (this.#isWebSocket) return destroy();
+      this.#hungUp();
       this.#endInTurn(() => destroy(error));
       return socket;
     };
   }
 
+  /** Cancels its request at once: it must not be granted a lock while its end waits. */
+  #hungUp(): void {
+    this.hasHungUp = true;
+    this.unanswered?.abort();
+  }
+
   /** Handles the peer's end or reset in its share of the time: the runtime reports thousands in one piece. */
   #endInTurn(end: () => void): void {
-    this.isEnding = true;
-    void this.#connections.scheduler.run(endsShare(this.peer), () => {
-      this.isEnding = false;
-      end();
-    }, { afterMs: CLOSE_MS, signal: this.#closed.signal });
-    // It must not be granted a lock meanwhile.
-    if (this.isEnding) this.unanswered?.abort();
+    const options = { afterMs: CLOSE_MS, signal: this.#closed.signal };
+    void this.#connections.scheduler.run(endsShare(this.peer), end, options);
   }
 
   /**
@@ -605,6 +609,7 @@ class Connection implements HttpConnection, Client {
 
   /** Leaves the connection to a WebSocket. Returns what it has received already. */
   leave(): Uint8Array {
+    this.#isWebSocket = true;
     this.#leave();
     const unread = this.#unread;
     this.#unread = NOTHING;

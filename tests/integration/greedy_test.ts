@@ -8,7 +8,7 @@ import { connect } from "../../client/mod.ts";
 import type { DaemonStatus } from "../../client/protocol/messages.ts";
 import { Scheduler } from "../../server/transport/connections.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
-import { hasOpenssl, startTlsDaemon } from "../support/certificates.ts";
+import { hasOpenssl, makeCertificates, startTlsDaemon } from "../support/certificates.ts";
 import {
   type DaemonProcess,
   type Place,
@@ -191,6 +191,13 @@ async function httpCrowd({ httpPort }: Place, count: number, text = ""): Promise
   return Object.assign(sockets, { [Symbol.dispose]: () => sockets.forEach((socket) => socket.destroy()) });
 }
 
+/** Returns a request that waits for a lock, whose grant would be kept for a repetition. */
+function httpWait(name: string): string {
+  const body = JSON.stringify({ name, wait: 300_000, ttl: 300_000 });
+  return "POST /v1/locks HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n" +
+    `Idempotency-Key: k\r\nContent-Length: ${body.length}\r\n\r\n${body}`;
+}
+
 // In these tests the daemon is in this thread, so that the load of the machine does not change the counts.
 for (const end of ["destroy", "resetAndDestroy"] as const) {
   Deno.test(`[P-86] HTTP connections that end at once hold nobody up, and none gets a lock (${end})`, async () => {
@@ -202,11 +209,7 @@ for (const end of ["destroy", "resetAndDestroy"] as const) {
     const counts = async () =>
       (await polite.ask({ id: ++id, op: "status" })).counts as DaemonStatus["counts"];
     using silent = await httpCrowd(daemon, 900);
-    // A grant with this header would be kept for a repetition.
-    const body = JSON.stringify({ name: "a", wait: 300_000, ttl: 300_000 });
-    const head = "POST /v1/locks HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n" +
-      `Idempotency-Key: k\r\nContent-Length: ${body.length}\r\n\r\n`;
-    using waiter = await httpCrowd(daemon, 1, head + body);
+    using waiter = await httpCrowd(daemon, 1, httpWait("a"));
     await eventually("it waits", async () => (await counts()).waiters === 1);
     for (const socket of [...silent, ...waiter]) socket[end]();
     const seen = new Set([(await counts()).connections]);
@@ -219,6 +222,51 @@ for (const end of ["destroy", "resetAndDestroy"] as const) {
     );
     ok(seen.size > 5, `they ended in one piece: ${[...seen]}`);
     await eventually("the lock is free", async () => (await counts()).locks === 0);
+  });
+}
+
+for (
+  const [way, end] of [["ws", "resetAndDestroy"], ["https", "destroy"], ["https", "resetAndDestroy"]] as const
+) {
+  Deno.test({
+    name: `[H-9] [P-13] a waiter that hangs up behind a crowd of its address leaves no lock (${way}, ${end})`,
+    ignore: way === "https" && !hasOpenssl(),
+    async fn() {
+      using directory = temporaryDirectory();
+      const tls = way === "https" ? makeCertificates(directory.path, "right") : undefined;
+      const ca = tls && Deno.readTextFileSync(tls.ca);
+      const flags = tls ? ["--tls-cert", tls.cert, "--tls-key", tls.key] : [];
+      await using daemon = await startDaemon(`${directory.path}/locks`, flags);
+      await using client = await connect(tls ? `distrilocks://localhost:${daemon.tcpPort}` : daemon.url, {
+        ca,
+      });
+      const lock = await client.acquire("a");
+      using crowd = await httpCrowd(daemon, 900);
+      using waiter = await httpCrowd(daemon, 1);
+      const socket = waiter[0]!;
+      if (ca) {
+        connectTls({ socket, ca, host: "localhost" }).on("error", () => {}).resume().write(httpWait("a"));
+      } else {
+        socket.resume().write(["GET /v1/ws HTTP/1.1", "Host: localhost", ...UPGRADE, "", ""].join("\r\n"));
+        for (
+          const each of [{ id: 1, op: "hello", version: 1 }, {
+            id: 2,
+            op: "acquire",
+            name: "a",
+            atLeast: 300_000,
+          }]
+        ) {
+          socket.write(webSocketBytes({ opcode: OPCODE.text, payload: Buffer.from(JSON.stringify(each)) }));
+        }
+      }
+      await eventually("it waits", async () => (await client.who("a")).waitingCount === 1);
+      for (const each of crowd) each.resetAndDestroy();
+      await client.who("a");
+      socket[end]();
+      for (let round = 0; round < 3; round++) await client.who("a");
+      await lock.release();
+      await eventually("the lock is free", async () => (await client.who("a")).heldCount === 0);
+    },
   });
 }
 
