@@ -360,7 +360,7 @@ export class HttpServer {
     const connection = this.#bySocket.get(socket);
     // It is not read until its upgrade: an earlier request that waits would not notice a disconnect.
     if (!connection || connection.requests.length > 0) return void socket.destroy();
-    const first = Buffer.concat([early, connection.leave()]);
+    const first = Buffer.concat([early, connection.leave(socket)]);
     const request = readRequest(incoming, connection.peer);
     // The parser has to return first.
     await connection.answered;
@@ -514,7 +514,8 @@ class Connection implements HttpConnection, Client {
   #unread: Buffer = NOTHING;
   /** Whether it is being parsed, or waits for that. */
   #isParsing = false;
-  #isWebSocket = false;
+  /** Its socket, or the TLS stream on that, once a WebSocket has it. */
+  #webSocket: Socket | undefined;
   /** Stops reading. */
   #leave = () => {};
   /** Reads on after a pause. */
@@ -539,8 +540,8 @@ class Connection implements HttpConnection, Client {
     const destroy = socket.destroy.bind(socket);
     socket.destroy = (error?: Error & { readonly syscall?: string }) => {
       if (error?.syscall !== "read") return destroy(error);
-      // A session ends in its own share. Without the error: writing its stack takes half of the time.
-      if (this.#isWebSocket) return destroy();
+      // A session ends in its own share of the time.
+      this.#webSocket?.emit("reset");
       this.#hungUp();
       this.#endInTurn(() => destroy(error));
       return socket;
@@ -608,8 +609,8 @@ class Connection implements HttpConnection, Client {
   }
 
   /** Leaves the connection to a WebSocket. Returns what it has received already. */
-  leave(): Uint8Array {
-    this.#isWebSocket = true;
+  leave(socket: Socket): Uint8Array {
+    this.#webSocket = socket;
     this.#leave();
     const unread = this.#unread;
     this.#unread = NOTHING;

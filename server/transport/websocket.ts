@@ -129,7 +129,8 @@ class WebSocketConnection extends Connection implements Wire {
     socket.on("error", () => {});
     // In its share of the time: thousands of locks may end with it, and many connections at once.
     const cut = () => connections.serve(this, () => this.cut());
-    socket.on("close", cut);
+    // The HTTP server tells of a reset at once, but closes the socket only in the turn of its address.
+    socket.on("reset", cut).on("close", cut);
     // Also a paused socket tells its end, while the last requests still wait for their turn [P-13].
     socket.allowHalfOpen = true;
     socket.on("end", () => reading.then(cut));

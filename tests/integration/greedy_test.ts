@@ -30,6 +30,7 @@ import { RestPeer } from "../support/rest_peer.ts";
 import { runTool } from "../support/tools.ts";
 
 const RENEWALS = 9;
+const UPGRADE_REQUEST = ["GET /v1/ws HTTP/1.1", "Host: localhost", ...UPGRADE, "", ""].join("\r\n");
 
 /**
  * How many answers eight greedy clients may have between two of a polite one, in most cases: what takes the
@@ -198,6 +199,14 @@ function httpWait(name: string): string {
     `Idempotency-Key: k\r\nContent-Length: ${body.length}\r\n\r\n${body}`;
 }
 
+/** Returns an upgrade and the frames of a wait, whose grant would keep the name taken. */
+function webSocketWait(name: string): Buffer {
+  const requests = [{ id: 1, op: "hello", version: 1 }, { id: 2, op: "acquire", name, atLeast: 300_000 }];
+  const payloads = requests.map((request) => Buffer.from(JSON.stringify(request)));
+  const frames = payloads.map((payload) => webSocketBytes({ opcode: OPCODE.text, payload }));
+  return Buffer.concat([Buffer.from(UPGRADE_REQUEST), ...frames]);
+}
+
 // In these tests the daemon is in this thread, so that the load of the machine does not change the counts.
 for (const end of ["destroy", "resetAndDestroy"] as const) {
   Deno.test(`[P-86] HTTP connections that end at once hold nobody up, and none gets a lock (${end})`, async () => {
@@ -225,15 +234,19 @@ for (const end of ["destroy", "resetAndDestroy"] as const) {
   });
 }
 
-for (
-  const [way, end] of [["ws", "resetAndDestroy"], ["https", "destroy"], ["https", "resetAndDestroy"]] as const
-) {
+const HANG_UPS = [
+  ["ws", "resetAndDestroy"],
+  ["wss", "resetAndDestroy"],
+  ["https", "destroy"],
+  ["https", "resetAndDestroy"],
+] as const;
+for (const [way, end] of HANG_UPS) {
   Deno.test({
     name: `[H-9] [P-13] a waiter that hangs up behind a crowd of its address leaves no lock (${way}, ${end})`,
-    ignore: way === "https" && !hasOpenssl(),
+    ignore: way !== "ws" && !hasOpenssl(),
     async fn() {
       using directory = temporaryDirectory();
-      const tls = way === "https" ? makeCertificates(directory.path, "right") : undefined;
+      const tls = way !== "ws" ? makeCertificates(directory.path, "right") : undefined;
       const ca = tls && Deno.readTextFileSync(tls.ca);
       const flags = tls ? ["--tls-cert", tls.cert, "--tls-key", tls.key] : [];
       await using daemon = await startDaemon(`${directory.path}/locks`, flags);
@@ -244,21 +257,8 @@ for (
       using crowd = await httpCrowd(daemon, 900);
       using waiter = await httpCrowd(daemon, 1);
       const socket = waiter[0]!;
-      if (ca) {
-        connectTls({ socket, ca, host: "localhost" }).on("error", () => {}).resume().write(httpWait("a"));
-      } else {
-        socket.resume().write(["GET /v1/ws HTTP/1.1", "Host: localhost", ...UPGRADE, "", ""].join("\r\n"));
-        for (
-          const each of [{ id: 1, op: "hello", version: 1 }, {
-            id: 2,
-            op: "acquire",
-            name: "a",
-            atLeast: 300_000,
-          }]
-        ) {
-          socket.write(webSocketBytes({ opcode: OPCODE.text, payload: Buffer.from(JSON.stringify(each)) }));
-        }
-      }
+      const stream = ca ? connectTls({ socket, ca, host: "localhost" }).on("error", () => {}) : socket;
+      stream.resume().write(way === "https" ? httpWait("a") : webSocketWait("a"));
       await eventually("it waits", async () => (await client.who("a")).waitingCount === 1);
       for (const each of crowd) each.resetAndDestroy();
       await client.who("a");
@@ -459,8 +459,7 @@ async function holdWithGrace(daemon: Place & { ca?: string }, transport: Transpo
     socket.write(bytes);
     match(String(await once(socket, "data")), answer);
   };
-  const upgrade = ["GET /v1/ws HTTP/1.1", "Host: localhost", ...UPGRADE, "", ""].join("\r\n");
-  if (transport === "websocket") await ask(upgrade, /^HTTP\/1.1 101/);
+  if (transport === "websocket") await ask(UPGRADE_REQUEST, /^HTTP\/1.1 101/);
   await ask(frame({ id: 1, op: "hello", version: 1, grace: 600_000 }), /"ok":true/);
   await ask(frame({ id: 2, op: "acquire", name }), /"ok":true/);
   return () => {
