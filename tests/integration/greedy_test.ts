@@ -112,12 +112,12 @@ for _ in range(count):
         one.bind((source, 0))
         (one.connect if timeout else one.connect_ex)(("127.0.0.1", port))`;
 
+const hasTools = await runTool("nft", ["--version"]) && await runTool("python3", ["--version"]);
 for (const kind of ["tcpPort", "httpPort"] as const) {
   Deno.test({
     name: `[H-23] new connections wait in line, also beside a flood if the firewall gives shares (${kind})`,
-    ignore: NO_SPACES !== undefined,
+    ignore: NO_SPACES !== undefined || !hasTools,
     async fn() {
-      if (!await runTool("nft", ["--version"]) || !await runTool("python3", ["--version"])) return;
       using directory = temporaryDirectory();
       const alone = ["unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"];
       await using daemon = await startDaemonProcess(directory.path, [], {}, [], alone);
