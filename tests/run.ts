@@ -12,6 +12,13 @@ import { globSync } from "node:fs";
 
 const ROOT = new URL("../", import.meta.url);
 const NEEDS_NO_PROGRAM = /^tests\/(tidy|unit|conformance)/;
+/** Fails a test that hangs, and cancels the rest of its module. Deno has no limit for all tests of a run. */
+const DEADLINE = `
+let timer;
+const fail = () => reportError(new Error("the first of the cancelled tests has hung for 10 minutes"));
+Deno.test.beforeEach(() => Deno.unrefTimer(timer = setTimeout(fail, 600_000)));
+Deno.test.afterEach(() => clearTimeout(timer));
+`;
 
 const isShort = Deno.args.includes("--short");
 // Tests wait for sockets and programs, so there are more jobs than processors.
@@ -24,7 +31,7 @@ const folder = Deno.makeTempDirSync({ prefix: "distrilock-tests-" });
 /** Writes a module that imports files of tests. Deno keeps the order of modules only within one folder. */
 function moduleOf(name: string, files: readonly string[]): string {
   const path = `${folder}/${name}.js`;
-  Deno.writeTextFileSync(path, files.map((file) => `import "${new URL(file, ROOT)}";\n`).join(""));
+  Deno.writeTextFileSync(path, files.map((file) => `import "${new URL(file, ROOT)}";\n`).join("") + DEADLINE);
   return path;
 }
 const modules = others.map((file) => moduleOf(file.replaceAll("/", "-"), [file]));

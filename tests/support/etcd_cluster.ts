@@ -6,8 +6,12 @@
  */
 import { EtcdFault } from "../../server/store/etcd/calls.ts";
 import { GrpcCalls } from "../../server/store/etcd/grpc_calls.ts";
+import { eventually } from "./eventually.ts";
 import { BOUND } from "./tools.ts";
 import { freePorts } from "./ports.ts";
+
+/** After so long without a leader there will be none. */
+const ELECTION_MS = 30_000;
 
 /** Why tests that need etcd cannot run here, or undefined. Said aloud, once. */
 export const NO_ETCD: string | undefined = missingReason();
@@ -73,13 +77,13 @@ export class EtcdCluster implements AsyncDisposable {
   }
 
   /** The member that leads now. */
-  async leader(): Promise<EtcdMember> {
-    for (;;) {
+  leader(): Promise<EtcdMember> {
+    return eventually("a member leads", async () => {
       for (const member of this.members) {
         if (member.isRunning && await member.leads()) return member;
       }
-      await new Promise((resolve) => setTimeout(resolve, 50));
-    }
+      return undefined;
+    }, ELECTION_MS);
   }
 
   /** A member that does not lead. */
@@ -186,7 +190,7 @@ export class EtcdMember {
         signal: AbortSignal.timeout(500),
       });
       const { header, leader } = await response.json();
-      return header?.member_id === leader;
+      return response.ok && header.member_id === leader;
     } catch {
       // Stopped, or not yet there: it does not lead.
       return false;

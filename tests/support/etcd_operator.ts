@@ -9,6 +9,11 @@ import { eventually } from "./eventually.ts";
 
 /** For what an operator would wait for. */
 const LONG_MS = 30_000;
+/**
+ * When a change of members is asked for again. A new leader drops one until it has applied its log ("ignoring
+ * conf change"), and etcd never answers it.
+ */
+const CHANGE_MS = 5_000;
 
 /** Why snapshots cannot be had here, or undefined. Said aloud, once. */
 export const NO_ETCDCTL: string | undefined = missingReason();
@@ -33,8 +38,10 @@ export async function askGateway(
   { url }: EtcdMember,
   path: string,
   body: object = {},
+  limitMs: number = LONG_MS,
 ): Promise<ReturnType<typeof JSON.parse>> {
-  const response = await fetch(`${url}/v3/${path}`, { method: "POST", body: JSON.stringify(body) });
+  const signal = AbortSignal.timeout(limitMs);
+  const response = await fetch(`${url}/v3/${path}`, { method: "POST", body: JSON.stringify(body), signal });
   const text = await response.text();
   ok(response.ok, `${path}: ${text}`);
   return JSON.parse(text);
@@ -60,19 +67,23 @@ export async function compact(member: EtcdMember): Promise<void> {
 export async function replaceMember(cluster: EtcdCluster, gone: EtcdMember): Promise<EtcdMember> {
   const other = cluster.members.find((member) => member !== gone && member.isRunning) as EtcdMember;
   const { name, peer, directory } = gone.plan;
-  const { members } = await askGateway(other, "cluster/member/list");
-  const { ID } = members.find((one: { readonly name?: string }) => one.name === name);
-  await askGateway(other, "cluster/member/remove", { ID });
+  const find = async () => {
+    const { members } = await askGateway(other, "cluster/member/list");
+    return members.find(({ peerURLs }: { readonly peerURLs: string[] }) => peerURLs.includes(peer));
+  };
+  const change = (verb: string, body: object) =>
+    askGateway(other, `cluster/member/${verb}`, body, CHANGE_MS).catch((error) => {
+      // "unhealthy": until the others have been together for some seconds.
+      if (!/TimeoutError|unhealthy cluster/.test(String(error))) throw error;
+    });
+  const { ID } = await find();
+  await eventually("the member is removed", async () => !await find() || change("remove", { ID }), LONG_MS);
   await gone.kill();
-  // Refused until the others have been together for some seconds.
-  await eventually("a new member is let in", async () => {
-    try {
-      return await askGateway(other, "cluster/member/add", { peerURLs: [peer] });
-    } catch (error) {
-      if (!/unhealthy cluster/.test(String(error))) throw error;
-      return undefined;
-    }
-  }, LONG_MS);
+  await eventually(
+    "a new one is let in",
+    async () => await find() ?? change("add", { peerURLs: [peer] }),
+    LONG_MS,
+  );
   const next = `${name}-next`;
   const peers = cluster.members.map(({ plan }) => `${plan === gone.plan ? next : plan.name}=${plan.peer}`);
   const member = new EtcdMember({

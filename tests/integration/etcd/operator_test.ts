@@ -38,10 +38,11 @@ Deno.test({
     const kept = await keeper.acquire("kept");
     const playing = Promise.all([0, 1, 2, 3].map((index) => storm.play(index)));
     const fromMs = performance.now();
-    for (const gone of [await cluster.leader(), await cluster.follower()]) {
+    const leader = await cluster.leader();
+    for (const gone of [leader, cluster.members.find((member) => member !== leader)!]) {
       await gone.kill();
       // The others agree on a leader before they agree on anything else.
-      await eventually("others lead", () => cluster.leader(), LONG_MS);
+      await cluster.leader();
       const member = await replaceMember(cluster, gone);
       await eventually("the new one serves", () => serves(member.url), LONG_MS);
     }
