@@ -10,7 +10,7 @@
  *
  * @module
  */
-import { closeSync, constants, fdatasync, fdatasyncSync, openSync, writeSync } from "node:fs";
+import { closeSync, constants, fdatasync, openSync, writeSync } from "node:fs";
 import { promisify } from "node:util";
 import type { Clock } from "../base/clock.ts";
 import { createLog, type LineWriter, type Log, type LogFields } from "../base/log.ts";
@@ -48,13 +48,12 @@ export interface AuditFileOptions {
 }
 
 /** The part of a file that is needed. */
-export type AuditSink = Pick<Deno.FsFile, "writeSync" | "syncData" | "syncDataSync" | "close">;
+export type AuditSink = Pick<Deno.FsFile, "writeSync" | "syncData" | "close">;
 
 /** The file after {@link AuditFile.close}. */
 const NOWHERE: AuditSink = {
   writeSync: (bytes) => bytes.length,
   syncData: () => Promise.resolve(),
-  syncDataSync() {},
   close() {},
 };
 
@@ -69,8 +68,8 @@ export class AuditFile implements Audit, AsyncDisposable {
   #sink: AuditSink;
   /** Whether the last line was written only in part: the next one must begin a new line. */
   #isTorn = false;
-  /** Whether there are records after the start of the last sync. */
-  #isUnsynced = false;
+  /** The files with records that are not on disk yet, and whether some came after the start of a sync. */
+  readonly #unsynced = new Map<AuditSink, boolean>();
   #syncing: Promise<void> | undefined;
 
   /** Opens the file. Throws an error of the operating system. */
@@ -95,14 +94,13 @@ export class AuditFile implements Audit, AsyncDisposable {
 
   /**
    * Opens the path again, after the file was moved away (logrotate(8)). Throws an error of the operating
-   * system, and then keeps the old file. The old file is synced before it is closed.
+   * system, and then keeps the old file. The old file is closed when it has been synced.
    */
   reopen(): void {
     const before = this.#sink;
     this.#sink = this.#open(this.#options.path);
     this.#isTorn = false;
-    if (this.#syncing) before.syncDataSync();
-    before.close();
+    if (!this.#unsynced.has(before)) before.close();
   }
 
   /** Waits until all records are on disk, and closes the file. */
@@ -122,24 +120,32 @@ export class AuditFile implements Audit, AsyncDisposable {
       sent += this.#sink.writeSync(bytes.subarray(sent));
       this.#isTorn = sent < bytes.length;
     }
-    this.#isUnsynced = true;
+    this.#unsynced.set(this.#sink, true);
     this.#syncing ??= this.#syncAll();
   }
 
   async #syncAll(): Promise<void> {
-    while (this.#isUnsynced) {
-      this.#isUnsynced = false;
-      const sink = this.#sink;
+    for (const sink of this.#unsynced.keys()) {
+      while (this.#unsynced.get(sink)) {
+        this.#unsynced.set(sink, false);
+        await sink.syncData().catch((error) => this.#syncFailed(error));
+      }
+      this.#unsynced.delete(sink);
       try {
-        await sink.syncData();
+        if (sink !== this.#sink) sink.close();
       } catch (error) {
-        if (!isSystemError(error)) throw error;
-        // A pipe or a terminal has no disk; and the file may have been closed meanwhile by {@link reopen}.
-        const isNothing = (error as { code?: unknown }).code === "EINVAL" || sink !== this.#sink;
-        if (!isNothing) this.#options.log.error("audit.sync_failed", { error });
+        this.#syncFailed(error);
       }
     }
     this.#syncing = undefined;
+  }
+
+  #syncFailed(error: unknown): void {
+    if (!isSystemError(error)) throw error;
+    // A pipe or a terminal has no disk.
+    if ((error as { code?: unknown }).code !== "EINVAL") {
+      this.#options.log.error("audit.sync_failed", { error });
+    }
   }
 }
 
@@ -163,7 +169,6 @@ function openSink(path: string): AuditSink {
   return {
     writeSync: (bytes) => writeSync(fd, bytes),
     syncData: () => promisify(fdatasync)(fd),
-    syncDataSync: () => fdatasyncSync(fd),
     close: () => closeSync(fd),
   };
 }

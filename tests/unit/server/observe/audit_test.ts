@@ -69,7 +69,6 @@ Deno.test("AuditFile begins a line of its own after one that a full disk took in
       return taken.length;
     },
     syncData: () => Promise.resolve(void syncs++),
-    syncDataSync() {},
     close() {},
   };
   const audit = new AuditFile({ path: "x", log, clock: CLOCK, open: () => sink });
@@ -80,6 +79,29 @@ Deno.test("AuditFile begins a line of its own after one that a full disk took in
   const [part, ...lines] = text.trimEnd().split("\n");
   deepEqual([part, lines.map((line) => JSON.parse(line).event)], ['{"ts":"202', ["one", "two", "three"]]);
   deepEqual([audit.counts, syncs], [{ written: 3, failed: 1 }, 2]);
+});
+
+Deno.test("AuditFile is opened again without waiting for a slow disk, and closes the old file after its sync", async () => {
+  const disk = Promise.withResolvers<void>();
+  const files: string[][] = [];
+  const open = (): AuditSink => {
+    const calls = files[files.length] = [] as string[];
+    return {
+      writeSync: (bytes) => (calls.push("write"), bytes.length),
+      syncData: () => disk.promise.then(() => void calls.push("synced")),
+      close: () => void calls.push("close"),
+    };
+  };
+  const audit = new AuditFile({ path: "x", log: keptLog().log, clock: CLOCK, open });
+  audit.record("one", {});
+  audit.record("during the sync", {});
+  audit.reopen();
+  audit.reopen();
+  audit.record("three", {});
+  deepEqual(files.map(String), ["write,write", "close", "write"]);
+  disk.resolve();
+  await audit.close();
+  deepEqual(files.map(String), ["write,write,synced,synced,close", "close", "write,synced,close"]);
 });
 
 Deno.test("AuditFile does not wait for a disk that is none", async () => {
