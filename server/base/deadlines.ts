@@ -231,6 +231,17 @@ export class Timers extends Heap<Task> {
   isVeryLate(now: number): boolean {
     return this.isLate(now + LONG_TURN_MS);
   }
+
+  /**
+   * Yields the first entries of a queue, and then removes them: `most` at most, and fewer if the work on them
+   * makes the turn very late, as on a slow disk. Entries that are added meanwhile stay.
+   */
+  *takeSome<T>(queue: T[], now: number, most = Infinity): Iterable<T> {
+    const end = Math.min(most, queue.length);
+    let count = 0;
+    while (count < end && (count === 0 || !this.isVeryLate(now))) yield queue[count++] as T;
+    queue.splice(0, count);
+  }
 }
 
 /**

@@ -138,7 +138,7 @@ export class LocalClaims implements Claims {
   /** Files that other processes hold, with the time of the next try. */
   readonly #retries: Deadlines<LockFile>;
   readonly #notesTask: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#writeNotes(now) };
-  readonly #settleTask: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.settleSome(now) };
+  readonly #settleTask: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#settleSome(now) };
   /** Unused claims that are released in steps. */
   readonly #unsettled: LockFile[] = [];
   /** Files whose claim or grace mark is too strong, since a call has failed. */
@@ -375,12 +375,18 @@ export class LocalClaims implements Claims {
     } else this.#settle(file, union, now);
   }
 
-  /** Releases some of the unused claims whose release was delayed, or all. */
-  settleSome(now: number, most = SETTLED_AT_ONCE): void {
-    for (const file of this.#unsettled.splice(0, most)) {
+  /** Releases some of the unused claims whose release was delayed. */
+  #settleSome(now: number, files = this.#timers.takeSome(this.#unsettled, now, SETTLED_AT_ONCE)): void {
+    for (const file of files) {
       if (file.isUnsettled && file.fd >= 0) this.#settle(file, "NL", now);
     }
     this.#timers.set(this.#settleTask, this.#unsettled.length > 0 ? now + SETTLED_EVERY_MS : Infinity);
+  }
+
+  /** Does all releases that were delayed. */
+  protected settleAll(now: number): void {
+    this.#settleSome(now, this.#unsettled.splice(0));
+    this.#wipeMarks(this.#marked.splice(0));
   }
 
   #settle(file: LockFile, union: Mode, now: number): void {
@@ -558,7 +564,7 @@ export class LocalClaims implements Claims {
    * delayed.
    */
   #writeNotes(now: number): void {
-    for (const file of this.#unnoted.splice(0)) {
+    for (const file of this.#timers.takeSome(this.#unnoted, now)) {
       const isHeld = file.fd >= 0 && file.claim !== "NL";
       if (isHeld && now < file.grantedMs + NOTED_AFTER_MS) {
         this.#unnoted.push(file);
@@ -568,13 +574,14 @@ export class LocalClaims implements Claims {
       const holder = isHeld ? this.#host?.holderOf(file.name) : undefined;
       if (holder) writeHolderNote(this.#calls, file.fd, holder, this.#writer);
     }
-    this.wipeMarks();
-    this.#timers.set(this.#notesTask, this.#unnoted.length > 0 ? now + NOTE_INTERVAL_MS : Infinity);
+    this.#wipeMarks(this.#timers.takeSome(this.#marked, now));
+    const hasMore = this.#unnoted.length + this.#marked.length > 0;
+    this.#timers.set(this.#notesTask, hasMore ? now + NOTE_INTERVAL_MS : Infinity);
   }
 
   /** Wipes the grace marks that {@link settle} has left. */
-  wipeMarks(): void {
-    for (const file of this.#marked.splice(0)) {
+  #wipeMarks(files: Iterable<LockFile>): void {
+    for (const file of files) {
       file.isMarked = false;
       if (file.claim === "NL" && file.fd >= 0) this.#marks.weaken(file, "NL");
     }
@@ -834,26 +841,26 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
 
   #tidy(now: number): void {
     this.#ledger.tidy();
-    const { sole } = this.#options;
+    const { sole, timers } = this.#options;
     const lost = this.#ledger.look() ? this.#files.giveUpAll() : sole ? [] : this.#files.giveUpDeleted();
     for (const name of lost) this.#host.lose(name, now);
     this.settleAgain(now);
-    for (const fileName of this.#unswept.splice(0)) this.sweep(fileName);
-    this.#listSome();
+    for (const fileName of timers.takeSome(this.#unswept, now)) this.sweep(fileName);
+    if (this.#unswept.length === 0) this.#listSome();
     this.#closeIdle(now);
     const isNeeded = this.#files.size > 0 || this.#isSweeping || !this.#ledger.usable;
-    this.#options.timers.set(this.#tidyTask, isNeeded ? now + TIDY_INTERVAL_MS : Infinity);
+    timers.set(this.#tidyTask, isNeeded ? now + TIDY_INTERVAL_MS : Infinity);
   }
 
   /** Closes idle files in steps: each takes some microseconds, most of them in the file system. */
   #closeIdle(now: number): void {
-    const hasMore = this.#files.tidy(now, IDLE_FILE_MS, CLOSED_AT_ONCE);
-    this.#options.timers.set(this.#closeTask, hasMore ? now + CLOSED_EVERY_MS : Infinity);
+    const { timers } = this.#options;
+    const hasMore = this.#files.tidy(now, IDLE_FILE_MS, (all) => timers.takeSome(all, now, CLOSED_AT_ONCE));
+    timers.set(this.#closeTask, hasMore ? now + CLOSED_EVERY_MS : Infinity);
   }
 
   unlockAll(): void {
-    this.settleSome(this.#options.clock.now(), Infinity);
-    this.wipeMarks();
+    this.settleAll(this.#options.clock.now());
     this.#files.giveUpAll();
   }
 

@@ -60,7 +60,7 @@ export class LockFiles {
   readonly #options: LockFilesOptions;
   readonly #files = new Map<string, LockFile>();
   readonly #head = new Uint8Array(HEAD_BYTES);
-  /** Files to be closed by {@link tidy}, the longest idle ones last. */
+  /** Files to be closed by {@link tidy}, the longest idle ones first. */
   #unneeded: { readonly file: LockFile; readonly idleMs: number }[] = [];
   /** Why the last new file could not be created or written; undefined: it could. Has no lock's name. */
   cannotMake: string | undefined;
@@ -237,10 +237,10 @@ export class LockFiles {
   }
 
   /**
-   * Closes files that have been idle for more than `forMs`, and the longest idle ones above the limit: at
-   * most `most` at once. Returns whether more are to be closed.
+   * Closes files that have been idle for more than `forMs`, and the longest idle ones above the limit: those
+   * that `take` takes from their queue, by default all. Returns whether more are to be closed.
    */
-  tidy(now: number, forMs: number, most = Infinity): boolean {
+  tidy(now: number, forMs: number, take = <T>(queue: T[]): Iterable<T> => queue.splice(0)): boolean {
     if (this.#unneeded.length === 0) {
       const { idleFilesMax } = this.#options;
       // One in which a grace is being counted stays open: the count would begin anew.
@@ -248,9 +248,9 @@ export class LockFiles {
         b.idleMs - a.idleMs
       );
       this.#unneeded = idle.filter((file, index) => file.idleMs < now - forMs || index >= idleFilesMax)
-        .map((file) => ({ file, idleMs: file.idleMs }));
+        .map((file) => ({ file, idleMs: file.idleMs })).reverse();
     }
-    for (const { file, idleMs } of this.#unneeded.splice(-most)) {
+    for (const { file, idleMs } of take(this.#unneeded)) {
       // It may have been used, or closed, since it was listed.
       if (!file.idle || file.idleMs !== idleMs || this.#files.get(file.name) !== file) continue;
       this.beforeClosing(file);

@@ -565,3 +565,33 @@ Deno.test("leadsTo that cannot look, with no descriptor left, costs a sole daemo
     sole.grant(2, "EX", { name: "y" });
   }
 });
+
+for (const kind of ["local", "sole", "left by a dead daemon"]) {
+  Deno.test(`[I-6] on a slow disk the files of many locks are noted, released and removed in short turns (${kind})`, () => {
+    using bench = new StoreBench();
+    const isLeft = kind.startsWith("left");
+    let daemon = bench.daemon({ sole: kind === "sole" });
+    for (let lock = 1; lock <= 300; lock++) {
+      daemon.grant(lock, "EX", { name: `${lock}`, graceMs: isLeft ? 0 : 5_000 });
+    }
+    if (isLeft) {
+      daemon.kill();
+      daemon = bench.daemon();
+    }
+    const { calls } = daemon;
+    let count = 0;
+    for (const name of ["open", "write", "unlink"] as const) {
+      const call: (...args: never[]) => number = calls[name].bind(calls);
+      Object.assign(calls, { [name]: (...args: never[]) => (count++, call(...args)) });
+    }
+    // Each call takes 10 ms.
+    daemon.runningMs = () => bench.nowMs + 10 * count;
+    for (let turn = 0; turn < 3_000; turn++, count = 0) {
+      if (turn === 100 && !isLeft) daemon.end();
+      bench.nowMs += 50;
+      daemon.tick();
+      ok(count <= 10, `${count} calls in turn ${turn}`);
+    }
+    deepEqual(bench.lockFiles(), []);
+  });
+}
