@@ -94,7 +94,10 @@ export interface DaemonOptions {
   /** Further observers of the sessions, such as traces; metrics are always collected. */
   readonly onlookers?: readonly Observer[] | undefined;
   readonly clock?: Clock;
-  /** Called after an internal error. The process should end at once: the kernel then releases every lock. */
+  /**
+   * Called after an internal error, or with {@link Store.fatal}. The process should end at once, before
+   * any answer: the kernel then releases every lock.
+   */
   readonly onBroken: (error: unknown) => void;
   /**
    * Opens the store on an etcd cluster, if one is configured. It is passed in, not imported, so that a
@@ -146,7 +149,10 @@ export class Daemon {
     // Throttled, since clients can cause errors of their connections at will.
     const throttled = throttledLog(log, resources.use(new Throttle()));
     const afterTurn = () => this.#afterTurn();
-    const commit = () => store.commit?.();
+    const commit = () => {
+      store.commit?.();
+      if (store.fatal) onBroken(new Error(store.fatal));
+    };
     const orphansMax = () =>
       spareConnections(limits.connectionsMax) + Math.max(0, limits.connectionsMax - this.#connections.size);
     this.#connections = new Connections({

@@ -91,7 +91,7 @@ function openerFor(daemon: Daemon, broken: Promise<never>): OpenTransport {
     };
     // After an internal error no state is reliable. The kernel keeps the locks until the process ends, so no
     // other process can get them.
-    broken.catch((cause) => end(new Error("the lock table broke a rule of its own", { cause })));
+    broken.catch((cause) => end(new Error(`the lock table has failed (${cause})`, { cause })));
     const onClose = () => void daemon.stop().then(() => end(undefined), end);
     return Promise.resolve(daemon.join({ onMessage: (text) => isOver || events.onMessage(text), onClose }));
   };

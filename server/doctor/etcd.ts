@@ -121,7 +121,7 @@ function judgeVersion({ endpoint, version }: MemberStatus): Finding {
   if (major < 3 || (major === 3 && minor < 4)) return fail(`${text}, which cannot do what is needed`, advice);
   if (major > 3 || patch >= (SOUND[minor] ?? 0)) return ok(text);
   return warn(
-    `${text}, in which a lease may be renewed that is over, or end early when its leader was cut off`,
+    `${text}, in which a lease may be renewed that is over, or end early when its leader was cut off or its disk hung`,
     advice,
   );
 }

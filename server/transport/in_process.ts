@@ -92,6 +92,7 @@ class InProcessConnection extends Connection implements Wire {
   }
 
   flush(): void {
+    this.#connections.commit();
     this.pulse.hasWritten = true;
     const written = this.#written;
     this.#written = [];

@@ -192,3 +192,14 @@ Deno.test("a program that does not close its directory ends by itself, but not w
   deepEqual(await within("the end of the process", Array.fromAsync(output)), ["granted\n"]);
   equal((await program.status).code, 0);
 });
+
+Deno.test("a least hold of openDirectory outlives a process that is killed right after the grant", async () => {
+  using directory = temporaryDirectory();
+  const script = `import { openDirectory } from "${new URL("../../mod.ts", import.meta.url)}";
+    await (await openDirectory(Deno.args[0])).acquire("x", { atLeast: 60_000 });
+    Deno.kill(Deno.pid, "SIGKILL");`;
+  const killed = await new Deno.Command(Deno.execPath(), { args: ["eval", script, directory.path] }).output();
+  equal(killed.signal, "SIGKILL");
+  await using locks = await openDirectory(directory.path);
+  equal((await locks.tryAcquire("x"))?.token, undefined);
+});

@@ -1,6 +1,6 @@
 // Daemons of a directory that are restarted and killed: sessions with a grace lose no lock, and no wait.
-import { deepEqual, equal, notEqual, ok, rejects, throws } from "node:assert/strict";
-import { existsSync } from "node:fs";
+import { deepEqual, equal, match, notEqual, ok, rejects, throws } from "node:assert/strict";
+import { existsSync, globSync } from "node:fs";
 import { type Client, connect, type Mode } from "../../client/mod.ts";
 import type { HeldLock } from "../../client/protocol/messages.ts";
 import { createApp } from "../../server/http/routes.ts";
@@ -30,10 +30,10 @@ const MODES = ["EX", "EX", "PW", "PR", "CW", "CR"] as const satisfies Mode[];
 async function restart(
   daemon: DaemonProcess,
   directory: string,
-  signal: "SIGKILL" | "SIGTERM",
+  signal?: "SIGKILL" | "SIGTERM",
   flags: readonly string[] = [],
 ): Promise<DaemonProcess> {
-  daemon.kill(signal);
+  if (signal) daemon.kill(signal);
   await daemon[Symbol.asyncDispose]();
   return await startDaemonProcess(directory, [
     `--address=127.0.0.1:${daemon.tcpPort}`,
@@ -842,3 +842,45 @@ Deno.test("Terraform's lock outlives a killed daemon for its ttl, but no longer 
   };
   deepEqual([await minutes("short"), await minutes("long")], [10, 20]);
 });
+
+/** Until it is disposed, a daemon can neither write a file nor delete its journal: as on a read-only disk. */
+function failDisk({ pid }: DaemonProcess, directory: string): Disposable {
+  const [journal = ""] = globSync(`${directory}/.distrilock/journal-*`);
+  ok(new Deno.Command("prlimit", { args: [`--pid=${pid}`, "--fsize=0"] }).outputSync().success);
+  Deno.renameSync(journal, `${journal}.aside`);
+  Deno.mkdirSync(journal);
+  return {
+    [Symbol.dispose]() {
+      Deno.removeSync(journal);
+      Deno.renameSync(`${journal}.aside`, journal);
+    },
+  };
+}
+
+for (const request of ["renewal", "release", "grant over TCP", "grant over WebSocket"]) {
+  Deno.test(`[I-1] [H-6] a daemon ends before it answers a ${request} that its journal contradicts`, async () => {
+    using directory = temporaryDirectory();
+    const ignoringLimit = ["env", "--ignore-signal=XFSZ"];
+    await using daemon = await startDaemonProcess(directory.path, [], {}, [], ignoringLimit);
+    const rest = new RestPeer(daemon);
+    const { lock, key } = await rest.acquire({ name: "x", mode: "PR", ttl: 600_000 });
+    const renew = () => rest.ask(`POST /v1/locks/${lock}/renew`, { key, body: {} });
+    await using client = await connect(request.endsWith("TCP") ? daemon.url : daemon.webSocketUrl, {
+      grace: 60_000,
+    });
+    let shared;
+    {
+      using _failed = failDisk(daemon, directory.path);
+      // A second reader needs no write to the lock file.
+      if (request.startsWith("grant")) shared = client.acquire("x", { mode: "PR" });
+      else await rejects(request === "renewal" ? renew() : rest.release({ lock, key }), TypeError);
+      const ended = daemon.status.then(({ code }) => code);
+      equal(await within("it ends", Promise.race([ended, shared?.then(() => "granted") ?? ended])), 70);
+    }
+    await using _next = await restart(daemon, directory.path);
+    match(JSON.stringify(daemon.log.at(-1)), /daemon.broken.*neither written nor deleted/);
+    equal((await renew()).status, 200);
+    await (await shared)?.release();
+    await client.close();
+  });
+}

@@ -388,6 +388,10 @@ export class DirectoryStore extends LockTable implements Store {
     return this.#arbiter.trouble ?? this.#saved?.trouble;
   }
 
+  get fatal(): string | undefined {
+    return this.#saved?.fatal;
+  }
+
   get nextDueMs(): number {
     return this.#arbiter.nextDueMs ?? Infinity;
   }

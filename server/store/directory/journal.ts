@@ -10,8 +10,8 @@
  *
  * While there is no room, the lines of a journal are corrected in place, so what it has stays true. One that
  * lacks a lock says so: else it would say that no client was told of it. One that cannot be corrected is
- * deleted. The name of a journal has the slot of its daemon's grace marks, which no other daemon takes while
- * it is there.
+ * deleted; if that fails too, a local daemon ends. The name of a journal has the slot of its daemon's grace
+ * marks, which no other daemon takes while it is there.
  *
  * Bytes locked in a journal: 0 by its daemon for as long as that lives, 1 by a daemon that continues a
  * session.
@@ -188,6 +188,8 @@ export interface Run {
 export interface SessionJournals {
   /** Whether it is time to {@link replace} the journal of this daemon, since most of it is out of date. */
   readonly isLong: boolean;
+  /** See {@link Journals.isOutdated}. Absent where a worker writes: {@link afterWrites} waits then. */
+  readonly isOutdated?: boolean;
   /** Where a worker writes, this gets the errors that would be thrown; `isFirst`: the last write worked. */
   onFailed?: (error: Error, how: { readonly isFirst: boolean }) => void;
   /**

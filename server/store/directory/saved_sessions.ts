@@ -147,6 +147,12 @@ export class SavedSessions {
     return "the journal cannot be written, so a restart would end new locks: see store.sessions_unsaved in the log";
   }
 
+  /** See `Store.fatal`. */
+  get fatal(): string | undefined {
+    if (!this.#options.journals.isOutdated) return undefined;
+    return "Cannot go on: the journal can be neither written nor deleted; mend the disk, and start again";
+  }
+
   /** Adds a session, if it has a grace. */
   open(
     id: SessionId,
