@@ -95,8 +95,8 @@ export interface DaemonOptions {
   readonly onlookers?: readonly Observer[] | undefined;
   readonly clock?: Clock;
   /**
-   * Called after an internal error, or with {@link Store.fatal}. The process should end at once, before
-   * any answer: the kernel then releases every lock.
+   * Called after an internal error, or when the disk has failed. The process should end within the call: the
+   * kernel then releases every lock.
    */
   readonly onBroken: (error: unknown) => void;
   /**
@@ -149,10 +149,7 @@ export class Daemon {
     // Throttled, since clients can cause errors of their connections at will.
     const throttled = throttledLog(log, resources.use(new Throttle()));
     const afterTurn = () => this.#afterTurn();
-    const commit = () => {
-      store.commit?.();
-      if (store.fatal) onBroken(new Error(store.fatal));
-    };
+    const commit = () => store.commit?.();
     const orphansMax = () =>
       spareConnections(limits.connectionsMax) + Math.max(0, limits.connectionsMax - this.#connections.size);
     this.#connections = new Connections({

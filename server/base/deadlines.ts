@@ -20,6 +20,8 @@ export const STEPS_MIN = 4;
 const WORK_MS = 3;
 /** When a turn is too long for any further step, in milliseconds: one may end thousands of locks. */
 const LONG_TURN_MS = 30;
+/** How long the work on one queue of files may take, in milliseconds: a turn may have several. */
+const QUEUE_MS = 15;
 
 /** An entry with a deadline. It stores its own index in the heap (-1 = in none). */
 export interface Timed {
@@ -234,12 +236,13 @@ export class Timers extends Heap<Task> {
 
   /**
    * Yields the first entries of a queue, and then removes them: `most` at most, and fewer if the work on them
-   * makes the turn very late, as on a slow disk. Entries that are added meanwhile stay.
+   * takes long, as on a slow disk. Entries that are added meanwhile stay.
    */
-  *takeSome<T>(queue: T[], now: number, most = Infinity): Iterable<T> {
+  *takeSome<T>(queue: T[], most = Infinity): Iterable<T> {
     const end = Math.min(most, queue.length);
+    const endMs = this.runningMs() + QUEUE_MS;
     let count = 0;
-    while (count < end && (count === 0 || !this.isVeryLate(now))) yield queue[count++] as T;
+    while (count < end && this.runningMs() < endMs) yield queue[count++] as T;
     queue.splice(0, count);
   }
 }

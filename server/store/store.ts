@@ -250,8 +250,6 @@ export interface Store {
    * is elsewhere.
    */
   commit?(): void;
-  /** Why no answer may be sent after the last {@link commit}: the next daemon would contradict it. */
-  readonly fatal?: string | undefined;
   /**
    * Closes the store, with all its locks. No effects follow. Resolves when everything is closed, or cannot
    * be.

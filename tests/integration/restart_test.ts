@@ -871,6 +871,9 @@ for (const request of ["renewal", "release", "grant over TCP", "grant over WebSo
     let shared;
     {
       using _failed = failDisk(daemon, directory.path);
+      // The journal is true without those who hold nothing.
+      equal((await rest.ask("POST /v1/locks", { body: { name: "x", wait: 0 } })).status, 423);
+      await (await connect(daemon.url, { grace: 60_000 })).close();
       // A second reader needs no write to the lock file.
       if (request.startsWith("grant")) shared = client.acquire("x", { mode: "PR" });
       else await rejects(request === "renewal" ? renew() : rest.release({ lock, key }), TypeError);

@@ -29,6 +29,7 @@ export interface BenchOptions {
   readonly queueLengthMax?: number;
   /** Keeps a journal of its sessions with a grace. */
   readonly saves?: boolean;
+  readonly onBroken?: (error: Error) => void;
   /**
    * The arbiter: of a local directory (the default), or of one on NFS, here with its worker in the same
    * thread.
@@ -175,9 +176,18 @@ export class BenchDaemon {
     const log = { ...SILENT_LOG, warn: (event: string) => void this.reports.push(event) };
     const saving = options.saves ? { log, boot: bench.boot } : undefined;
     if (options.over !== "nfs") {
-      const { keepFiles = false, sole = false } = options;
+      const { keepFiles = false, sole = false, onBroken } = options;
       const onUnmarked = () => void this.reports.push("unmarked");
-      this.store = DirectoryStore.local({ ...common, calls, libc, keepFiles, sole, onUnmarked, saving });
+      this.store = DirectoryStore.local({
+        ...common,
+        calls,
+        libc,
+        keepFiles,
+        sole,
+        onUnmarked,
+        onBroken,
+        saving,
+      });
       return;
     }
     const lookAt = (path: string) => void (mounts && libc.close(libc.openForReading(path)));

@@ -376,7 +376,7 @@ export class LocalClaims implements Claims {
   }
 
   /** Releases some of the unused claims whose release was delayed. */
-  #settleSome(now: number, files = this.#timers.takeSome(this.#unsettled, now, SETTLED_AT_ONCE)): void {
+  #settleSome(now: number, files = this.#timers.takeSome(this.#unsettled, SETTLED_AT_ONCE)): void {
     for (const file of files) {
       if (file.isUnsettled && file.fd >= 0) this.#settle(file, "NL", now);
     }
@@ -564,7 +564,7 @@ export class LocalClaims implements Claims {
    * delayed.
    */
   #writeNotes(now: number): void {
-    for (const file of this.#timers.takeSome(this.#unnoted, now)) {
+    for (const file of this.#timers.takeSome(this.#unnoted)) {
       const isHeld = file.fd >= 0 && file.claim !== "NL";
       if (isHeld && now < file.grantedMs + NOTED_AFTER_MS) {
         this.#unnoted.push(file);
@@ -574,7 +574,7 @@ export class LocalClaims implements Claims {
       const holder = isHeld ? this.#host?.holderOf(file.name) : undefined;
       if (holder) writeHolderNote(this.#calls, file.fd, holder, this.#writer);
     }
-    this.#wipeMarks(this.#timers.takeSome(this.#marked, now));
+    this.#wipeMarks(this.#timers.takeSome(this.#marked));
     const hasMore = this.#unnoted.length + this.#marked.length > 0;
     this.#timers.set(this.#notesTask, hasMore ? now + NOTE_INTERVAL_MS : Infinity);
   }
@@ -749,6 +749,7 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
   readonly #tidyTask: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#tidy(now) };
   readonly #closeTask: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#closeIdle(now) };
   readonly #sweepTask: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#beginSweep(now) };
+  readonly #sweepStep: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#sweepSome(now) };
   /** When the last sweep began. */
   #sweptMs = 0;
   /** The names of files that are checked next, and the rest of the directory. */
@@ -845,17 +846,24 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
     const lost = this.#ledger.look() ? this.#files.giveUpAll() : sole ? [] : this.#files.giveUpDeleted();
     for (const name of lost) this.#host.lose(name, now);
     this.settleAgain(now);
-    for (const fileName of timers.takeSome(this.#unswept, now)) this.sweep(fileName);
-    if (this.#unswept.length === 0) this.#listSome();
+    this.#sweepSome(now);
     this.#closeIdle(now);
     const isNeeded = this.#files.size > 0 || this.#isSweeping || !this.#ledger.usable;
     timers.set(this.#tidyTask, isNeeded ? now + TIDY_INTERVAL_MS : Infinity);
   }
 
+  /** Checks the files that were listed, in steps on a slow disk. Then lists those for the next second. */
+  #sweepSome(now: number): void {
+    const { timers } = this.#options;
+    for (const fileName of timers.takeSome(this.#unswept)) this.sweep(fileName);
+    timers.set(this.#sweepStep, this.#unswept.length > 0 ? now + CLOSED_EVERY_MS : Infinity);
+    if (this.#unswept.length === 0) this.#listSome();
+  }
+
   /** Closes idle files in steps: each takes some microseconds, most of them in the file system. */
   #closeIdle(now: number): void {
     const { timers } = this.#options;
-    const hasMore = this.#files.tidy(now, IDLE_FILE_MS, (all) => timers.takeSome(all, now, CLOSED_AT_ONCE));
+    const hasMore = this.#files.tidy(now, IDLE_FILE_MS, (all) => timers.takeSome(all, CLOSED_AT_ONCE));
     timers.set(this.#closeTask, hasMore ? now + CLOSED_EVERY_MS : Infinity);
   }
 

@@ -89,6 +89,8 @@ export interface DirectoryStoreOptions {
 export interface LocalStoreOptions
   extends Omit<DirectoryStoreOptions, "arbiter" | "limits">, LocalArbiterOptions {
   readonly limits: LocalArbiterOptions["limits"] & LockTableLimits;
+  /** Ends the daemon within the call, see {@link Journals.onOutdated}. */
+  readonly onBroken?: ((error: Error) => void) | undefined;
   /** Keeps sessions with a grace for other daemons; absent: they end with this one. */
   readonly saving?:
     | Pick<SavedSessionsOptions, "log"> & {
@@ -165,6 +167,7 @@ export class DirectoryStore extends LockTable implements Store {
     const journals = new Journals(calls, directory, common, { run, slot: arbiter.slot, boot: saving.boot });
     journals.mayHaveMark = (name, run) => arbiter.mayHaveMark(name, run);
     journals.onDropped = onDropped;
+    journals.onOutdated = options.onBroken;
     arbiter.runs = {
       run,
       commit: () => store.commit(),
@@ -386,10 +389,6 @@ export class DirectoryStore extends LockTable implements Store {
 
   get trouble(): string | undefined {
     return this.#arbiter.trouble ?? this.#saved?.trouble;
-  }
-
-  get fatal(): string | undefined {
-    return this.#saved?.fatal;
   }
 
   get nextDueMs(): number {

@@ -188,8 +188,6 @@ export interface Run {
 export interface SessionJournals {
   /** Whether it is time to {@link replace} the journal of this daemon, since most of it is out of date. */
   readonly isLong: boolean;
-  /** See {@link Journals.isOutdated}. Absent where a worker writes: {@link afterWrites} waits then. */
-  readonly isOutdated?: boolean;
   /** Where a worker writes, this gets the errors that would be thrown; `isFirst`: the last write worked. */
   onFailed?: (error: Error, how: { readonly isFirst: boolean }) => void;
   /**
@@ -328,6 +326,8 @@ export class Journals implements SessionJournals {
   #path: string;
   /** Whether its file could be neither written nor deleted: the next daemon would trust it. */
   isOutdated = false;
+  /** Called at that moment: nothing more may be answered, or written to other files. */
+  onOutdated: ((error: Error) => void) | undefined;
   #fd = -1;
   #bytes = 0;
   #bytesMax = BYTES_MAX;
@@ -484,6 +484,9 @@ export class Journals implements SessionJournals {
     const result = this.#calls.unlink(this.#path);
     this.isOutdated = result < 0 && result !== -ERRNO.ENOENT;
     this.#closeOwn();
+    if (!this.isOutdated) return;
+    const state = `it can be neither written nor deleted (${errnoName(-result)})`;
+    this.onOutdated?.(new Error(`Cannot go on without ${this.#path}: ${state}; mend the disk`));
   }
 
   /** Notes one change. Returns whether there was room. */

@@ -39,7 +39,7 @@ export interface OpenStoreOptions extends Omit<DirectoryStoreOptions, "arbiter">
   readonly log: Log;
   /** Called when the store has work to do: call its `tick` in a turn. */
   readonly wake: () => void;
-  /** Called after an internal error in a part that runs separately. */
+  /** Called after an internal error in a part that runs separately, or when the disk has failed. */
   readonly onBroken: (error: unknown) => void;
 }
 

@@ -147,12 +147,6 @@ export class SavedSessions {
     return "the journal cannot be written, so a restart would end new locks: see store.sessions_unsaved in the log";
   }
 
-  /** See `Store.fatal`. */
-  get fatal(): string | undefined {
-    if (!this.#options.journals.isOutdated) return undefined;
-    return "Cannot go on: the journal can be neither written nor deleted; mend the disk, and start again";
-  }
-
   /** Adds a session, if it has a grace. */
   open(
     id: SessionId,
@@ -174,8 +168,9 @@ export class SavedSessions {
 
   /** Removes a session that ends, with its locks except kept ones. */
   end(id: SessionId): void {
-    // A journal that could not be replaced may have it though it is not saved.
-    if (this.#sessions.delete(id)) this.#ended.push(id);
+    // A journal that could not be replaced may have it though it is not saved, and so may that of a worker.
+    const mayBeThere = this.#sessions.get(id)?.isSaved || this.trouble || this.#options.journals.afterWrites;
+    if (this.#sessions.delete(id) && mayBeThere) this.#ended.push(id);
   }
 
   /** Notes that a request has changed. */

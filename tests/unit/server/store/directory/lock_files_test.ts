@@ -595,3 +595,18 @@ for (const kind of ["local", "sole", "left by a dead daemon"]) {
     deepEqual(bench.lockFiles(), []);
   });
 }
+
+Deno.test("the sweep keeps its pace though the look at the files of held locks takes long", () => {
+  using bench = new StoreBench();
+  const dead = bench.daemon();
+  for (let lock = 1; lock <= 50; lock++) dead.grant(lock, "EX", { name: `${lock}` });
+  dead.kill();
+  const daemon = bench.daemon();
+  daemon.grant(1, "EX");
+  const [held, links] = [daemon.calls.openDescriptors.slice(), daemon.calls.links.bind(daemon.calls)];
+  let lateMs = 0;
+  daemon.calls.links = (fd) => (lateMs += held.includes(fd) ? 100 : 0, links(fd));
+  daemon.runningMs = () => bench.nowMs + lateMs;
+  bench.pass(IDLE_FILE_MS + 3 * TIDY_INTERVAL_MS);
+  deepEqual(bench.lockFiles(), ["x.lck"]);
+});

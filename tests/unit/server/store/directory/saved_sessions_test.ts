@@ -2941,3 +2941,29 @@ onEach("[I-18] a lock goes on though a copy of its request waited at another dae
     equal(next.verified(1, "g"), token);
   }
 });
+
+Deno.test("[I-12] [I-18] a lock goes on though the disk fails at any write of its resume, and ends that daemon", () => {
+  for (let failing = 1, isDone = false; !isDone; failing++) {
+    using bench = new StoreBench();
+    const first = bench.daemon({ saves: true });
+    const token = first.grant(1, "EX", GRACED);
+    first.kill();
+    let [writes, hasEnded] = [0, false];
+    const second = bench.daemon({ saves: true, onBroken: () => hasEnded = true });
+    const write = second.calls.write.bind(second.calls);
+    const own = second.calls.openDescriptors.filter((fd) =>
+      Deno.readLinkSync(`/proc/self/fd/${fd}`).includes("journal-") &&
+      !Deno.readTextFileSync(`/proc/self/fd/${fd}`).includes('"g"')
+    );
+    second.calls.write = (fd, ...rest) =>
+      hasEnded || (own.includes(fd) && ++writes >= failing) ? -ERRNO.EIO : write(fd, ...rest);
+    second.calls.unlink = () => -ERRNO.EIO;
+    second.adopt("g");
+    second.kill();
+    isDone = writes < failing;
+    const third = bench.daemon({ saves: true });
+    equal(third.refusal(1, "EX"), "BUSY", `write ${failing}`);
+    deepEqual(third.adopt("g")?.lost, []);
+    equal(third.verified(1, "g"), token);
+  }
+});
