@@ -59,7 +59,7 @@ const WAIT_OPTIONS: readonly OptionSpec[] = [
     name: "wait",
     short: "w",
     value: "TIME",
-    help: "longest time to wait: seconds, or 500ms, 30s, 5m, 2h (for ever)",
+    help: "longest wait for the lock: seconds, or 500ms, 30s, 5m, 2h (for ever)",
   },
 ];
 
