@@ -2,7 +2,13 @@
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
 import { connect, LockError, LockLostError, LockTimeoutError, openDirectory } from "../../mod.ts";
-import { daemonPermissions, startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
+import {
+  daemonPermissions,
+  failDisk,
+  startDaemon,
+  startDaemonProcess,
+  temporaryDirectory,
+} from "../support/daemon.ts";
 import { openFilesBelow } from "../support/descriptors.ts";
 import { eventually, within } from "../support/eventually.ts";
 import { startHolderProcess } from "../support/holder_process.ts";
@@ -202,4 +208,30 @@ Deno.test("a least hold of openDirectory outlives a process that is killed right
   equal(killed.signal, "SIGKILL");
   await using locks = await openDirectory(directory.path);
   equal((await locks.tryAcquire("x"))?.token, undefined);
+});
+
+Deno.test("[I-1] openDirectory grants nothing that its journal lacks on a dead disk, and its holders are told", async () => {
+  using directory = temporaryDirectory();
+  await using program = startProgram(
+    directory.path,
+    `Deno.addSignalListener("SIGXFSZ", () => {});
+    const failed = new Promise((resolve) => Deno.addSignalListener("SIGUSR2", resolve));
+    const alive = setInterval(() => {}, 60_000);
+    const locks = await openDirectory(".");
+    const acquire = () => locks.acquire("x", { mode: "PR", atLeast: 60_000 });
+    const first = await acquire();
+    console.log("ready");
+    await failed;
+    clearInterval(alive);
+    // A second reader needs no write to the lock file.
+    const second = await acquire().then(() => "granted", ({ code, message }) => code + " " + message);
+    console.log("held:", String(first.held), second);`,
+  );
+  const output = program.stdout.pipeThrough(new TextDecoderStream()).values();
+  equal((await within("the first lock", output.next())).value, "ready\n");
+  using _failed = failDisk(program, directory.path);
+  program.kill("SIGUSR2");
+  const told = (await within("the end of the process", Array.fromAsync(output))).join("");
+  match(told, /^held: false SESSION_GONE .*neither written nor deleted/);
+  equal((await program.status).code, 0);
 });

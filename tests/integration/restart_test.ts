@@ -1,12 +1,13 @@
 // Daemons of a directory that are restarted and killed: sessions with a grace lose no lock, and no wait.
 import { deepEqual, equal, match, notEqual, ok, rejects, throws } from "node:assert/strict";
-import { existsSync, globSync } from "node:fs";
+import { existsSync } from "node:fs";
 import { type Client, connect, type Mode } from "../../client/mod.ts";
 import type { HeldLock } from "../../client/protocol/messages.ts";
 import { createApp } from "../../server/http/routes.ts";
 import { runCommand, startCommand } from "../support/command.ts";
 import {
   type DaemonProcess,
+  failDisk,
   scrape,
   scrapeLocks,
   startDaemon,
@@ -843,20 +844,6 @@ Deno.test("Terraform's lock outlives a killed daemon for its ttl, but no longer 
   deepEqual([await minutes("short"), await minutes("long")], [10, 20]);
 });
 
-/** Until it is disposed, a daemon can neither write a file nor delete its journal: as on a read-only disk. */
-function failDisk({ pid }: DaemonProcess, directory: string): Disposable {
-  const [journal = ""] = globSync(`${directory}/.distrilock/journal-*`);
-  ok(new Deno.Command("prlimit", { args: [`--pid=${pid}`, "--fsize=0"] }).outputSync().success);
-  Deno.renameSync(journal, `${journal}.aside`);
-  Deno.mkdirSync(journal);
-  return {
-    [Symbol.dispose]() {
-      Deno.removeSync(journal);
-      Deno.renameSync(`${journal}.aside`, journal);
-    },
-  };
-}
-
 for (const request of ["renewal", "release", "grant over TCP", "grant over WebSocket"]) {
   Deno.test(`[I-1] [H-6] a daemon ends before it answers a ${request} that its journal contradicts`, async () => {
     using directory = temporaryDirectory();
@@ -881,7 +868,7 @@ for (const request of ["renewal", "release", "grant over TCP", "grant over WebSo
       equal(await within("it ends", Promise.race([ended, shared?.then(() => "granted") ?? ended])), 70);
     }
     await using _next = await restart(daemon, directory.path);
-    match(JSON.stringify(daemon.log.at(-1)), /daemon.broken.*neither written nor deleted/);
+    match(JSON.stringify(daemon.log.at(-1)), /daemon.broken.*neither written nor deleted \(EISDIR\).*EFBIG/);
     equal((await renew()).status, 200);
     await (await shared)?.release();
     await client.close();

@@ -4,6 +4,8 @@
  *
  * @module
  */
+import { ok } from "node:assert/strict";
+import { globSync } from "node:fs";
 import { fileURLToPath } from "node:url";
 import { Libc } from "../../ffi/libc.ts";
 import { readConfig } from "../../server/config/config.ts";
@@ -261,4 +263,18 @@ export async function scrapeLocks(httpPort: number): Promise<Readonly<Record<str
     value > 0 && /^distrilock_(locks_held|waiters|losses_total)/.test(sample)
   );
   return Object.fromEntries(samples);
+}
+
+/** Until it is disposed, a daemon can neither write a file nor delete its journal: as on a read-only disk. */
+export function failDisk({ pid }: { readonly pid: number }, directory: string): Disposable {
+  const [journal = ""] = globSync(`${directory}/.distrilock/journal-*`);
+  ok(new Deno.Command("prlimit", { args: [`--pid=${pid}`, "--fsize=0"] }).outputSync().success);
+  Deno.renameSync(journal, `${journal}.aside`);
+  Deno.mkdirSync(journal);
+  return {
+    [Symbol.dispose]() {
+      Deno.removeSync(journal);
+      Deno.renameSync(`${journal}.aside`, journal);
+    },
+  };
 }

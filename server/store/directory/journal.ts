@@ -473,20 +473,21 @@ export class Journals implements SessionJournals {
       this.#put(0, `${JSON.stringify(this.#head)}\n`);
       // What they were before is not true either.
       for (const [id, lock] of lacking) this.#note([id, lock], lines);
-    } catch {
-      // The caller has the reason.
-      this.#discard();
+    } catch (error) {
+      const result = this.#discard();
+      if (!this.isOutdated) return;
+      const state = `it can be neither written nor deleted (${errnoName(-result)})`;
+      const reason = (error as Error).message;
+      this.onOutdated?.(new Error(`Cannot go on without ${this.#path}: ${state}; mend the disk. ${reason}`));
     }
   }
 
-  /** Deletes a journal that cannot be kept true. */
-  #discard(): void {
+  /** Deletes a journal that cannot be kept true. Returns the result of unlink(2). */
+  #discard(): number {
     const result = this.#calls.unlink(this.#path);
     this.isOutdated = result < 0 && result !== -ERRNO.ENOENT;
     this.#closeOwn();
-    if (!this.isOutdated) return;
-    const state = `it can be neither written nor deleted (${errnoName(-result)})`;
-    this.onOutdated?.(new Error(`Cannot go on without ${this.#path}: ${state}; mend the disk`));
+    return result;
   }
 
   /** Notes one change. Returns whether there was room. */
