@@ -212,6 +212,9 @@ export class GraceMarks {
     const head = new Uint8Array(HEAD_BYTES);
     const over = this.#calls.read(file.fd, head, 0) < 0 ? [] : file.marks.over(head, this.#clock.now());
     if (over.length > 0) this.#wipe(file, head, over);
+    // A lock that was held through several restarts leaves marks that this daemon has never counted.
+    if (!this.runs.leftOn || !hasLines(head) || file.move("EX") < 0) return;
+    if (this.#calls.read(file.fd, head, 0) >= 0) this.sweep(file, head);
   }
 
   /**
@@ -267,7 +270,8 @@ export class GraceMarks {
   wipeFormer(file: LockFile, head: Uint8Array): boolean {
     const slots = ALL_SLOTS.filter((slot) => {
       const mark = file.marks.isOwn(slot) ? undefined : readMark(head, slot);
-      return mark && !this.runs.leftOn?.(slot, runOf(mark), file.name);
+      if (!mark) return false;
+      return this.runs.isOver?.(slot, runOf(mark)) || !this.runs.leftOn?.(slot, runOf(mark), file.name);
     });
     if (slots.length === 0) return true;
     // From now on the lock can go on only by the journal of this run.

@@ -109,6 +109,29 @@ for (const [kind, saves] of Object.entries(SAVES).filter(([kind]) => kind !== "N
   }
 }
 
+for (const [kind, saves] of Object.entries(SAVES).filter(([kind]) => kind !== "NFS")) {
+  Deno.test(`a lock that was held through several restarts leaves no file (${kind})`, () => {
+    for (const [mode, pauseMs] of [["EX", 0], ["PR", 0], ["EX", 100_000], ["PR", 100_000]] as const) {
+      using bench = new StoreBench();
+      let daemon = bench.daemon(saves);
+      daemon.grant(1, mode, GRACED);
+      for (let restart = 0; restart < 6; restart++) {
+        daemon.kill();
+        daemon = bench.daemon(saves);
+        deepEqual(daemon.adopt("g")?.lost, []);
+        bench.nowMs += pauseMs;
+        bench.pass(2_000);
+      }
+      // Each mark makes the next resume slower.
+      const marks = Deno.readTextFileSync(bench.path("x.lck")).match(/G\d/g)?.length;
+      if (mode === "EX" && pauseMs > 0) equal(marks, 2, "of this daemon and the last one");
+      daemon.release(1, "g");
+      bench.pass(2 * IDLE_FILE_MS);
+      ok(!existsSync(bench.path("x.lck")), `${mode}, ${pauseMs} ms between restarts`);
+    }
+  });
+}
+
 /** Takes a lock of a year in a new HTTP session. */
 function holdLong(bench: StoreBench, daemon: BenchDaemon, id: string, more: Partial<Acquire> = {}): void {
   const session = id as SessionId;
