@@ -33,6 +33,7 @@ import {
 } from "../transport/port.ts";
 import {
   type Client,
+  closeSignal,
   type Connections,
   endsShare,
   type HttpConnection,
@@ -527,12 +528,11 @@ class Connection implements HttpConnection, Client {
    */
   #hasParser = () => false;
   #cancelCut: (() => void) | undefined;
-  readonly #closed = new AbortController();
+  readonly #closed: AbortSignal;
   readonly #connections: Connections;
 
   constructor(readonly socket: Socket, connections: Connections) {
-    // With a reason, since making the default one takes time.
-    socket.once("close", () => this.#closed.abort("closed"));
+    this.#closed = closeSignal(socket);
     this.peer = socket.remoteAddress ?? "";
     this.#connections = connections;
     // Below TLS, whose end may wait long for its turn. The listener of `node:http` has to stay the last.
@@ -556,7 +556,7 @@ class Connection implements HttpConnection, Client {
 
   /** Handles the peer's end or reset in its share of the time: the runtime reports thousands in one piece. */
   #endInTurn(end: () => void): void {
-    const options = { afterMs: CLOSE_MS, signal: this.#closed.signal };
+    const options = { afterMs: CLOSE_MS, signal: this.#closed };
     void this.#connections.scheduler.run(endsShare(this.peer), end, options);
   }
 
@@ -596,8 +596,7 @@ class Connection implements HttpConnection, Client {
   /** Does work in its share of the time; at once when it has closed, for then there is little to do. */
   async inShare<T>(work: () => T): Promise<T> {
     let result: Promise<T> | undefined;
-    const { signal } = this.#closed;
-    await this.#connections.scheduler.run(this, () => result = Promise.try(work), { signal });
+    await this.#connections.scheduler.run(this, () => result = Promise.try(work), { signal: this.#closed });
     return await (result ?? work());
   }
 
@@ -639,7 +638,7 @@ class Connection implements HttpConnection, Client {
           this.#parse(next);
           this.beginning += next.toString("latin1", 0, BEGINNING_BYTES - this.beginning.length);
         }
-      }, { signal: this.#closed.signal });
+      }, { signal: this.#closed });
       if (parsed) await parsed;
     }
     this.#isParsing = false;

@@ -26,6 +26,8 @@ export abstract class Connection implements Timed, Client {
   abstract readonly conversation: Conversation;
   abstract readonly peer: string;
   readonly pulse = new Pulse(this);
+  /** Aborted by {@link Connections.gone}. */
+  readonly closed = new AbortController();
   dueMs = 0;
   heapIndex = -1;
   workedMs = 0;
@@ -317,6 +319,8 @@ export class Connections {
   /** Removes a connection that was closed. */
   gone(connection: Connection): void {
     this.leave(connection);
+    // With a reason, since making the default one takes time.
+    connection.closed.abort("closed");
     this.setUnsent(connection, 0);
     if (this.#leaving.delete(connection)) this.#count(connection, -1);
     if (this.#open.size + this.#leaving.size === 0) this.#closed?.resolve();
@@ -342,6 +346,17 @@ export class Connections {
   /** Runs a turn for a request of a peer, when it is scheduled; see {@link Scheduler.run}. */
   serve(client: Client, work: () => void, afterMs = 0): Promise<void> | undefined {
     return this.scheduler.run(client, () => this.turn(work), { afterMs });
+  }
+
+  /**
+   * Does the same for work that a closed connection does not need. Its close ends the wait: no limit counts
+   * it any more, and new connections can push others out faster than those get their turns.
+   */
+  serveOpen(connection: Connection, work: () => void, afterMs = 0): Promise<void> | undefined {
+    return this.scheduler.run(connection, () => this.turn(work), {
+      afterMs,
+      signal: connection.closed.signal,
+    });
   }
 
   /** Repeats `work` in such turns, as often as each has time, until it returns false. */
@@ -375,16 +390,11 @@ export class Connections {
    * Resolves when there is time for the TLS handshake of a peer, or when its socket has closed. Returns
    * undefined when there is time now.
    */
-  timeForTls(
-    peer: string,
-    socket: { once(event: "close", listener: () => void): void },
-  ): Promise<void> | undefined {
-    const closed = new AbortController();
-    socket.once("close", () => closed.abort());
+  timeForTls(peer: string, socket: Closable): Promise<void> | undefined {
     // A line of their own: thousands of them would keep the hello of one that is done waiting.
     const conversation = { introduced: false, account: `handshakes at ${peer}` };
     const stranger = { workedMs: 0, peer, conversation };
-    return this.scheduler.run(stranger, () => {}, { afterMs: TLS_MS, signal: closed.signal });
+    return this.scheduler.run(stranger, () => {}, { afterMs: TLS_MS, signal: closeSignal(socket) });
   }
 
   turn(work: () => void): void {
@@ -574,6 +584,18 @@ export class Connections {
     connection.dueMs = now + silenceMsMax;
     this.#awaited.add(connection);
   }
+}
+
+interface Closable {
+  once(event: "close", listener: () => void): void;
+}
+
+/** Returns a signal that is aborted when an open socket closes. */
+export function closeSignal(socket: Closable): AbortSignal {
+  const closed = new AbortController();
+  // With a reason, since making the default one takes time.
+  socket.once("close", () => closed.abort("closed"));
+  return closed.signal;
 }
 
 /** For how long a TLS handshake counts, in milliseconds: with a certificate of 4,096 bits it takes 4. */

@@ -9,7 +9,7 @@ import { nextTick } from "node:process";
 import { Duplex } from "node:stream";
 import { createSecureContext, type SecureContext, TLSSocket } from "node:tls";
 import { gobRefusal, isGob } from "../dialect/legacy.ts";
-import { type Connections, endsShare, LAST_WORDS_MS, type Scheduler } from "./connections.ts";
+import { closeSignal, type Connections, endsShare, LAST_WORDS_MS, type Scheduler } from "./connections.ts";
 
 /** The credentials for TLS: PEM texts (RFC 7468). */
 export interface TlsCredentials {
@@ -214,10 +214,7 @@ export const CLOSE_MS = 0.1;
 /** Waits for the peer's turn to end a TLS connection, or for its close: thousands may end at once. */
 async function turnToEnd(stream: Duplex, { scheduler, peer }: TlsOptions): Promise<void> {
   if (stream.destroyed) return;
-  const closed = new AbortController();
-  // With a reason, since making the default one takes time.
-  stream.once("close", () => closed.abort("closed"));
-  await scheduler.run(endsShare(peer), () => {}, { afterMs: CLOSE_MS, signal: closed.signal });
+  await scheduler.run(endsShare(peer), () => {}, { afterMs: CLOSE_MS, signal: closeSignal(stream) });
 }
 
 /**
@@ -251,6 +248,7 @@ export function decrypt(raw: Duplex, options: TlsOptions): TLSSocket {
   stream.on("secure", () => isSecure = true);
   for (const event of ["resume", "close"]) stream.on(event, () => wake());
   const client = { workedMs: 0, peer, conversation: { introduced: false } };
+  const signal = closeSignal(stream);
   const feed = async () => {
     // The stream starts in the next tick. It would throw there, past all handlers, if it had failed before.
     await new Promise((resolve) => nextTick(resolve));
@@ -261,7 +259,7 @@ export function decrypt(raw: Duplex, options: TlsOptions): TLSSocket {
         }
         // What follows the peer's close_notify would be kept, too.
         if (stream.readableEnded) break;
-        await scheduler.run(client, () => gate.push(bytes.subarray(at, at + BUFFER_BYTES)));
+        await scheduler.run(client, () => gate.push(bytes.subarray(at, at + BUFFER_BYTES)), { signal });
       }
     }
     await turnToEnd(stream, options);
@@ -316,7 +314,9 @@ export function writeInPieces(socket: Duplex): void {
  */
 export class TlsSocket implements Socket {
   readonly remoteAddr: Deno.NetAddr;
-  readonly #stream: TLSSocket;
+  readonly #raw: Duplex;
+  /** Made when the handshake has its turn: for a flood of silent peers that would take time and memory. */
+  #stream: TLSSocket | undefined;
   /** Decrypted bytes that were not read yet. */
   #rest: Buffer | undefined;
   #state: "open" | "ended" | "failed" | "closed" = "open";
@@ -327,22 +327,32 @@ export class TlsSocket implements Socket {
   /** `refuse` takes the first bytes, and returns the answer for a peer that speaks no TLS. */
   constructor(connection: Deno.TcpConn, options: TlsOptions, refuse: Refuse) {
     this.remoteAddr = connection.remoteAddr;
-    const raw = new ConnectionStream(connection, options, refuse);
-    this.#stream = decrypt(raw, options);
+    const raw = this.#raw = new ConnectionStream(connection, options, refuse);
+    raw.once("readable", () => raw.readableLength > 0 ? this.#begin(options) : raw.destroy());
+    // A failed stream is always closed as well.
+    raw.on("error", () => {});
+    raw.on("close", () => this.#stream || this.#end());
+  }
+
+  #begin(options: TlsOptions): void {
+    const stream = this.#stream = decrypt(this.#raw, options);
     // A peer that has closed its side still receives the answers to its requests.
-    this.#stream.allowHalfOpen = true;
-    this.#stream.on("data", (chunk: Buffer) => {
-      this.#stream.pause();
+    stream.allowHalfOpen = true;
+    stream.on("data", (chunk: Buffer) => {
+      stream.pause();
       this.#rest = this.#rest ? Buffer.concat([this.#rest, chunk]) : chunk;
       this.#tell();
     });
-    this.#stream.on("end", () => this.#become("ended"));
-    this.#stream.on("error", (error) => this.#become("failed", error));
-    this.#stream.on("close", () => {
-      raw.destroy();
-      this.#isGone = true;
-      this.#become("ended");
-    });
+    stream.on("end", () => this.#become("ended"));
+    stream.on("error", (error) => this.#become("failed", error));
+    stream.on("close", () => this.#end());
+    this.#tell();
+  }
+
+  #end(): void {
+    this.#raw.destroy();
+    this.#isGone = true;
+    this.#become("ended");
   }
 
   async read(buffer: Uint8Array): Promise<number | null> {
@@ -351,31 +361,40 @@ export class TlsSocket implements Socket {
       if (this.#rest) return this.#take(this.#rest, buffer);
       if (this.#state === "ended") return null;
       if (this.#state === "failed") throw this.#failure();
-      this.#stream.resume();
+      this.#stream?.resume();
       await this.#news.promise;
     }
   }
 
-  write(bytes: Uint8Array): Promise<number> {
+  async write(bytes: Uint8Array): Promise<number> {
+    const stream = this.#stream ?? await this.#begun();
     // A copy, since the caller may reuse its buffer before all is encrypted.
     const piece = Buffer.from(bytes.subarray(0, WRITE_BYTES_MAX));
-    return new Promise((resolve, reject) => {
-      this.#stream.write(piece, (error) => error ? reject(this.#failure(error)) : resolve(piece.length));
+    return await new Promise((resolve, reject) => {
+      stream.write(piece, (error) => error ? reject(this.#failure(error)) : resolve(piece.length));
     });
   }
 
-  closeWrite(): Promise<void> {
-    if (this.#isGone) return Promise.resolve();
-    return new Promise((resolve, reject) => {
-      this.#stream.once("close", resolve);
-      this.#stream.end((error?: Error | null) => error ? reject(this.#failure(error)) : resolve());
+  async closeWrite(): Promise<void> {
+    if (this.#isGone) return;
+    const stream = this.#stream ?? await this.#begun();
+    await new Promise<void>((resolve, reject) => {
+      stream.once("close", resolve);
+      stream.end((error?: Error | null) => error ? reject(this.#failure(error)) : resolve());
     });
   }
 
   close(): void {
     if (this.#state === "closed") throw new Deno.errors.BadResource("the connection is closed");
     this.#become("closed");
-    this.#stream.destroy();
+    (this.#stream ?? this.#raw).destroy();
+  }
+
+  /** Waits for the beginning of the handshake. Rejects when the connection ends before. */
+  async #begun(): Promise<TLSSocket> {
+    while (!this.#stream && this.#state === "open") await this.#news.promise;
+    if (!this.#stream) throw this.#failure();
+    return this.#stream;
   }
 
   #take(chunk: Buffer, buffer: Uint8Array): number {

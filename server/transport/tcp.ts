@@ -110,7 +110,7 @@ class TcpConnection extends Connection implements Wire {
       if (!isConnectionError(error)) connections.log.warn("tcp.failed", { error });
     }
     // In its share of the time: thousands of locks may end with it, and many connections at once.
-    await connections.serve(this, () => connections.leave(this), CLOSE_MS);
+    await connections.serveOpen(this, () => connections.leave(this), CLOSE_MS);
     this.#cutIn(LAST_WORDS_MS);
     await this.#sending;
     // TLS has a final message, without which its peer cannot distinguish a regular end from a cut.
@@ -211,7 +211,7 @@ class TcpConnection extends Connection implements Wire {
       let lines: readonly string[] = [];
       let [next, at] = [0, 0];
       do {
-        const served = this.#connections.serve(this, () => {
+        const served = this.#connections.serveOpen(this, () => {
           if (this.#state !== "open") return;
           // In pieces: short lines that wait for their turn take many times their bytes as strings.
           const bytes = next < lines.length ? 0 : Math.min(count - at, PIECE_BYTES);
@@ -329,7 +329,7 @@ class TcpConnection extends Connection implements Wire {
       this.#sending = undefined;
       if (!isConnectionError(error)) this.#connections.log.warn("tcp.send_failed", { error });
       // Not `await`, which would keep the bytes until the peer's turn.
-      return this.#connections.serve(this, () => this.cut());
+      return this.#connections.serveOpen(this, () => this.cut());
     }
   }
 

@@ -123,12 +123,12 @@ class WebSocketConnection extends Connection implements Wire {
     socket.on("drain", () => {
       this.#tellUnsent();
       if (this.#waiting === 0 && !this.#pong) return;
-      void connections.serve(this, () => this.#closing === undefined && connections.hasToSend(this));
+      void connections.serveOpen(this, () => this.#closing === undefined && connections.hasToSend(this));
     });
     // A failed connection is always closed as well.
     socket.on("error", () => {});
     // In its share of the time: thousands of locks may end with it, and many connections at once.
-    const cut = () => connections.serve(this, () => this.cut());
+    const cut = () => connections.serveOpen(this, () => this.cut());
     // The HTTP server tells of a reset at once, but closes the socket only in the turn of its address.
     socket.on("reset", cut).on("close", cut);
     // Also a paused socket tells its end, while the last requests still wait for their turn [P-13].
@@ -243,7 +243,7 @@ class WebSocketConnection extends Connection implements Wire {
   async #read(bytes: Uint8Array): Promise<void> {
     let [unread, isWelcome] = [bytes, true];
     do {
-      const served = this.#connections.serve(this, () => {
+      const served = this.#connections.serveOpen(this, () => {
         const before = unread.length;
         if (!this.#next) {
           // Parsing counts as part of its work: one read may have thousands of frames without a message.
@@ -259,6 +259,7 @@ class WebSocketConnection extends Connection implements Wire {
       if (served) {
         this.#socket.pause();
         await served;
+        if (this.closed.signal.aborted) return;
       }
       // A peer that sends more requests than it reads answers has to wait; its output must not fill memory.
       if (this.#isBehind) {

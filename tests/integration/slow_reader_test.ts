@@ -2,10 +2,12 @@
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { type Client, connect } from "../../client/mod.ts";
 import { EtcdStore } from "../../server/store/etcd/etcd_store.ts";
+import { Scheduler } from "../../server/transport/connections.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
-import { hasOpenssl, startTlsDaemon } from "../support/certificates.ts";
+import { hasOpenssl, makeCertificates, startTlsDaemon } from "../support/certificates.ts";
 import {
   type DaemonProcess,
+  startDaemon,
   startDaemonProcess,
   startOnEtcd,
   temporaryDirectory,
@@ -372,6 +374,53 @@ for (const scheme of ["distrilock", "distrilocks", "ws", "wss"]) {
     const grownBy = memoryOf(daemon.pid, "VmHWM") - before;
     ok(grownBy < 300_000_000, `${grownBy} bytes`);
   });
+
+  Deno.test(`[P-88] [I-11] a connection that has made room waits for no turn any more (${scheme})`, {
+    ignore: isTls && !hasOpenssl(),
+  }, async () => {
+    using directory = temporaryDirectory();
+    const tls = isTls && makeCertificates(directory.path, "right");
+    const flags = ["--connections-max=1", ...tls ? ["--tls-cert", tls.cert, "--tls-key", tls.key] : []];
+    for (const act of ["is silent", "sends", "ends"]) {
+      await using daemon = await startDaemon(`${directory.path}/locks`, [...flags, "--hello-timeout=1m"]);
+      const place = { hostname: "127.0.0.1", port: isWebSocket ? daemon.httpPort : daemon.tcpPort };
+      using socket = tls
+        ? await Deno.connectTls({ ...place, caCerts: [Deno.readTextFileSync(tls.ca)] })
+        : await Deno.connect(place);
+      const upgrade = ["GET /v1/ws HTTP/1.1", "Host: localhost", ...UPGRADE, "", ""].join("\r\n");
+      await writeAll(socket, ENCODER.encode(isWebSocket ? upgrade : '{"id":1,"op":"ping"}\n'));
+      await socket.read(new Uint8Array(4_096));
+      using turns = withoutTurns();
+      if (act === "sends") await writeAll(socket, ENCODER.encode("{"));
+      if (act === "ends") await socket.closeWrite();
+      if (act !== "is silent") await eventually("it waits for a turn", () => turns.waiting.size > 0);
+      using _next = await Deno.connect({ port: daemon.tcpPort });
+      await within("it is cut", Promise.allSettled([socket.read(new Uint8Array(1))]));
+      await eventually(`nothing is left of one that ${act}`, () => turns.waiting.size === 0);
+    }
+  });
+}
+
+/** Until it is disposed, no work of a daemon in this process gets its turn, as behind a flood. */
+function withoutTurns(): Disposable & { readonly waiting: ReadonlySet<unknown> } {
+  const { run } = Scheduler.prototype;
+  const waiting = new Set<() => void>();
+  Scheduler.prototype.run = function (client, work, options) {
+    return new Promise((resolve) => {
+      const goOn = () => resolve(run.call(this, client, work, options));
+      const drop = () => resolve(void waiting.delete(goOn));
+      waiting.add(goOn);
+      options?.signal?.addEventListener("abort", drop);
+      if (options?.signal?.aborted) drop();
+    });
+  };
+  return {
+    waiting,
+    [Symbol.dispose]() {
+      Scheduler.prototype.run = run;
+      for (const goOn of waiting) goOn();
+    },
+  };
 }
 
 for (const [transport, connectDeaf] of Object.entries(DEAF_PEERS)) {

@@ -66,6 +66,7 @@ function setUp(log: Log = SILENT_LOG): {
     flush() {},
     cut() {},
     pulse: new Pulse({ conversation }),
+    closed: new AbortController(),
   };
   connections.enter(connection);
   return { clock, connection, conversation, connections, timers, told };
