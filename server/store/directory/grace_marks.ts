@@ -196,10 +196,14 @@ export class GraceMarks {
    * Wipes the marks of dead daemons that have expired while this one had the file, before it leaves it. Also
    * those of locks that it continued.
    */
-  wipeExpired(file: LockFile, head: Uint8Array): void {
+  wipeExpired(file: LockFile, head: Uint8Array<ArrayBuffer>): void {
     const isUntold = (slot: number, mark: Mark) => this.#isUntold(slot, mark, file.name);
-    const over = file.marks.over(head, this.#clock.now(), isUntold);
+    const now = this.#clock.now();
+    const over = file.marks.over(head, now, isUntold);
     if (over.length > 0) this.#wipe(file, head, over);
+    // The file need not stay open for the grace of a mark that is gone.
+    if (file.idleMs <= now || this.#calls.read(file.fd, head, 0) < 0) return;
+    if (file.marks.over(head, Infinity).length === 0) file.idleMs = now;
   }
 
   /**

@@ -130,6 +130,21 @@ for (const [kind, saves] of Object.entries(SAVES).filter(([kind]) => kind !== "N
       ok(!existsSync(bench.path("x.lck")), `${mode}, ${pauseMs} ms between restarts`);
     }
   });
+
+  Deno.test(`a lock that another client asked for before it went on leaves no file (${kind})`, () => {
+    for (const mode of ["EX", "PR"] as const) {
+      using bench = new StoreBench();
+      const one = bench.daemon(saves);
+      one.grant(1, mode, { ...GRACED, graceMs: 3_600_000 });
+      one.kill();
+      const other = bench.daemon(saves);
+      equal(other.acquire(2, "EX")?.type, "refused");
+      deepEqual(other.adopt("g")?.lost, []);
+      other.release(1, "g");
+      bench.pass(2 * IDLE_FILE_MS);
+      deepEqual(bench.lockFiles(), [], mode);
+    }
+  });
 }
 
 /** Takes a lock of a year in a new HTTP session. */
