@@ -145,6 +145,24 @@ for (const [kind, saves] of Object.entries(SAVES).filter(([kind]) => kind !== "N
       deepEqual(bench.lockFiles(), [], mode);
     }
   });
+
+  Deno.test(`[I-1] [I-18] a reader that is still away keeps its lock when another one's file is closed (${kind})`, () => {
+    using bench = new StoreBench();
+    let daemon = bench.daemon(saves);
+    daemon.grant(1, "PR", GRACED);
+    daemon.grant(1, "PR", { session: "away", graceMs: 3_600_000 });
+    for (let restart = 0; restart < 2; restart++) {
+      daemon.kill();
+      daemon = bench.daemon(saves);
+      deepEqual(daemon.adopt("g")?.lost, []);
+      bench.pass(1);
+    }
+    daemon.release(1, "g");
+    bench.pass(2 * IDLE_FILE_MS);
+    equal(daemon.acquire(2, "EX")?.type, "refused");
+    deepEqual(daemon.adopt("away")?.lost, []);
+    ok(daemon.verified(1, "away"));
+  });
 }
 
 /** Takes a lock of a year in a new HTTP session. */
