@@ -214,6 +214,15 @@ export class Libc implements FileCalls, PollCalls, Disposable {
     return failure < 0 ? failure : (this.#flock[0] as number) & 0xffff;
   }
 
+  /**
+   * Whether the lock that {@link conflicting} finds belongs to a process, as those of lockf(3) do. Ours
+   * belong to open file descriptions, for which `l_pid` is -1 (fcntl_locking(2)). False when the call fails.
+   */
+  hasProcessLock(...lock: Parameters<FileCalls["conflicting"]>): boolean {
+    const found = this.conflicting(...lock);
+    return found >= 0 && found !== LOCK_UNLOCK && this.#flock[6] !== -1;
+  }
+
   read(fd: number, into: Uint8Array<ArrayBuffer>, offset: number): number {
     assert(Number.isSafeInteger(offset) && offset >= 0, "an offset is a safe integer from 0");
     return this.#repeated(() => this.#call.pread(fd, into, BigInt(into.length), BigInt(offset)));

@@ -220,6 +220,9 @@ export class LockTable {
   /** Called when a request has begun to wait, was granted, has changed or has ended. */
   protected changed(_request: LockRequest): void {}
 
+  /** Writes down those changes. */
+  commit(): void {}
+
   /**
    * Continues a lock or a wait of a daemon that has ended. Returns false when the lock is not held any more,
    * or why that cannot be done now.
@@ -410,6 +413,8 @@ export class LockTable {
     this.#answers.converted(id, place);
     if (!changes) return;
     this.#answers.happened("converted", held);
+    // The claims take this for a release. A lock that is saved in its old mode could not go on without them.
+    if (mode === "NL") this.commit();
     this.#resettle(place.resource, now);
   }
 

@@ -8,6 +8,7 @@ import { deepEqual, equal, ok } from "node:assert/strict";
 import { MODES } from "../../client/protocol/modes.ts";
 import { IDLE_FILE_MS, TIDY_INTERVAL_MS } from "../../server/store/directory/claims.ts";
 import { ForeignLocker, hasPython } from "../support/foreign_locker.ts";
+import { GRACED } from "../support/mark_scenario.ts";
 import { type BenchDaemon, StoreBench } from "../support/store_bench.ts";
 
 const python = hasPython();
@@ -50,6 +51,20 @@ foreignTest(
     equal(await foreign.lock("none"), "locked");
     deepEqual(possible(daemon, 31), MODES);
     equal(daemon.outside(), null);
+  },
+);
+
+foreignTest(
+  "a lock whose file a program has taken since a restart is lost, and no other",
+  async (bench, foreign) => {
+    const one = bench.daemon({ saves: true });
+    const token = one.grant(1, "EX", GRACED);
+    one.grant(2, "EX", { ...GRACED, name: "y" });
+    one.kill();
+    equal(await foreign.lock("shared"), "locked");
+    const next = bench.daemon({ saves: true });
+    deepEqual(next.adopt("g")?.lost, [{ lock: 1, name: "x", token, reason: "store" }]);
+    ok(next.holds(2, "g"));
   },
 );
 

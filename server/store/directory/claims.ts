@@ -35,6 +35,8 @@ import { GraceMarks, hasMarks, type Runs, type Slots } from "./grace_marks.ts";
 import { type Asker, Journals, type TakenSession } from "./journal.ts";
 import { Ledger, LedgerBusyError, LedgerError } from "./ledger.ts";
 import {
+  claimRange,
+  FIELD,
   lockedByOthers,
   type LockFile,
   LockFiles,
@@ -71,8 +73,8 @@ const SETTLED_AT_ONCE = 256;
 /** Delay until the next of them, in milliseconds. */
 const SETTLED_EVERY_MS = 1;
 /**
- * How often a lock is tried without a pause that no other daemon can keep: one that waits for it has it for
- * microseconds, until it sees the grace mark.
+ * How often a lock is tried without a pause that no other daemon can keep: one that waits for it has it only
+ * until it has checked the grace mark. That takes microseconds, unless it is paused or reads a long journal.
  */
 const RECLAIM_SPINS = 100;
 /** The same for a break on NFS, where that daemon has it for four round trips, and a try takes one. */
@@ -82,6 +84,8 @@ const BREAK_TRIES = 10;
  * files of a daemon that had thousands of them.
  */
 const RECLAIM_MS_MAX = 500;
+/** Time without such waits after one that was in vain, in milliseconds: they hold up all clients. */
+const RECLAIM_PAUSE_MS = 10_000;
 const SLEEPER = new Int32Array(new SharedArrayBuffer(4));
 /**
  * How often it is checked whether other daemons wait for a lock whose holder wants to know, in milliseconds.
@@ -91,6 +95,8 @@ const YIELD_LOOK_MS = 500;
 /** Options of {@link LocalClaims}. */
 export interface LocalClaimsOptions {
   readonly calls: FileCalls;
+  /** Absent in a worker. */
+  readonly libc?: Pick<Libc, "hasProcessLock">;
   readonly files: LockFiles;
   readonly ledger: TokenSource & Slots;
   readonly clock: Clock;
@@ -124,6 +130,7 @@ export class LocalClaims implements Claims {
   /** Identifies the notes of this daemon. */
   readonly #writer = crypto.randomUUID();
   readonly #calls: FileCalls;
+  readonly #libc: LocalClaimsOptions["libc"];
   readonly #files: LockFiles;
   readonly #tokens: Tokens;
   readonly #values: ValueBlocks;
@@ -161,6 +168,7 @@ export class LocalClaims implements Claims {
     }, ({ name }) => this.#host?.waiterOf(name) ?? "");
     this.#isSole = sole;
     this.#calls = calls;
+    this.#libc = options.libc;
     this.#files = files;
     this.#tokens = new Tokens(calls, files, { ledger, isAlone: sole });
     this.#values = new ValueBlocks(calls);
@@ -281,7 +289,7 @@ export class LocalClaims implements Claims {
       if (!this.#isUntaken(file, place, run)) return false;
       // A request that came earlier may have left the file alone for the sake of this very lock.
       file.leaveUntilMs = 0;
-      const isClaimed = covers(before, union) || this.#claimSoon(file, union, now);
+      const isClaimed = union === "NL" || covers(before, union) || this.#claimSoon(file, union, now);
       if (isClaimed !== true) return isClaimed;
       if (!this.#isUntaken(file, place, run)) {
         if (this.#marks.weaken(file, before) && file.claim !== before) file.move(before);
@@ -334,19 +342,25 @@ export class LocalClaims implements Claims {
     return this.#head.fill(0, bytes);
   }
 
-  #claimSoon(file: LockFile, union: Mode, now: number): boolean | Fault {
+  /** Claims a file for a lock whose grace mark stands. Returns false when another program has taken it. */
+  #claimSoon(file: LockFile, union: Exclude<Mode, "NL">, now: number): boolean | Fault {
     const reclaimed = this.#reclaimed;
-    if (reclaimed.now !== now) Object.assign(reclaimed, { now, waitedMs: 0 });
+    const isPausing = reclaimed.waitedMs > RECLAIM_MS_MAX && now < reclaimed.now + RECLAIM_PAUSE_MS;
+    if (reclaimed.now !== now && !isPausing) Object.assign(reclaimed, { now, waitedMs: 0 });
     for (let tries = 0;; tries++) {
       const refused = this.#claim(file, union, now);
       if (!refused) return true;
       if (refused !== "outside") return { code: "STORE_UNAVAILABLE", message: refused.message };
       // A worker does not wait: the main thread asks again.
-      if (!this.#host) return { code: "STORE_UNAVAILABLE", message: `Cannot lock ${file.path} now` };
+      if (!this.#host) break;
       if (tries < RECLAIM_SPINS) continue;
-      if (++reclaimed.waitedMs > RECLAIM_MS_MAX) return false;
+      if (++reclaimed.waitedMs > RECLAIM_MS_MAX) break;
       Atomics.wait(SLEEPER, 0, 0, 1);
     }
+    const { type, start, length } = claimRange(union, FIELD);
+    if (this.#libc?.hasProcessLock(file.fd, type, start, length)) return false;
+    // A daemon will respect the mark. Ending the lock would free the name while its holder still works.
+    return { code: "STORE_UNAVAILABLE", message: `Cannot lock ${file.path} now: another process has it` };
   }
 
   /** Has a new holder told of waits at other daemons, also of those that have begun already. */
@@ -545,7 +559,8 @@ export class LocalClaims implements Claims {
    */
   verdict(name: string, lock: KnownLock): Verdict {
     const file = this.#files.get(name);
-    if (!file) return false;
+    // A file with only NL locks is idle, and may have been closed.
+    if (!file) return lock.mode === "NL";
     // A sole daemon takes no kernel locks, and on NFS the read is the proof.
     const verdict = this.#isSole || !this.#host
       ? covers(file.claim, lock.mode) && countsToken(this.#calls, file, lock)
@@ -698,7 +713,7 @@ export class LocalClaims implements Claims {
 /** Options of {@link LocalArbiter}. */
 export interface LocalArbiterOptions {
   readonly calls: FileCalls;
-  readonly libc: Pick<Libc, "list">;
+  readonly libc: Pick<Libc, "list" | "hasProcessLock">;
   /** The directory; it exists and is writable. */
   readonly directory: string;
   readonly clock: Clock;
@@ -772,7 +787,7 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
       sole,
       avoidance: Journals.slotsToAvoid(options.calls, directory, options),
     });
-    super({ calls, files, ledger, clock, sole, timers, host });
+    super({ calls, libc: options.libc, files, ledger, clock, sole, timers, host });
     if (ledger.slot < 0) options.onUnmarked?.();
     this.#files = files;
     this.#ledger = ledger;

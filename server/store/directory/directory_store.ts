@@ -264,7 +264,7 @@ export class DirectoryStore extends LockTable implements Store {
     this.#saved?.change(request);
   }
 
-  commit(): void {
+  override commit(): void {
     this.#saved?.commit();
   }
 

@@ -32,7 +32,7 @@ export interface OpenStoreOptions extends Omit<DirectoryStoreOptions, "arbiter">
   /** Called for each file call of the workers on NFS. */
   readonly onCall: (note: CallNote) => void;
   /** The C library; each worker on NFS opens its own copy. */
-  readonly libc: Pick<Libc, "path" | "bootMs" | "list">;
+  readonly libc: Pick<Libc, "path" | "bootMs" | "list" | "hasProcessLock">;
   readonly keepFiles: boolean;
   readonly saving?: LocalStoreOptions["saving"];
   readonly sole: boolean;

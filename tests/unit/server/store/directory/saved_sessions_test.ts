@@ -973,14 +973,68 @@ Deno.test("[I-12] all names are free at the next daemon when the last client has
   for (let lock = 1; lock <= 400; lock++) other.grant(lock, "EX", { name: `${lock}` });
 });
 
-Deno.test("[I-18] a lock goes on after a death in the moment of its conversion to a weaker mode", () => {
-  using bench = new StoreBench();
-  const one = bench.daemon({ saves: true });
-  one.grant(1, "EX", GRACED);
-  one.store.convert({ session: "g" as SessionId, request: 2, lock: 1, mode: "PR", waitMs: 0 }, bench.nowMs);
-  one.kill();
-  deepEqual(bench.daemon({ saves: true }).adopt("g")?.lost, []);
+Deno.test("[I-18] a lock goes on after a death in the moment of its conversion to any mode", () => {
+  for (const saves of [SAVES.local, SAVES.sole]) {
+    for (const [from, to] of MODES.flatMap((from) => MODES.map((to) => [from, to] as const))) {
+      using bench = new StoreBench();
+      const one = bench.daemon(saves);
+      one.grant(1, from, GRACED);
+      convert(bench, one, 1, to);
+      one.kill();
+      deepEqual(bench.daemon(saves).adopt("g")?.lost, [], `${from} to ${to}`);
+    }
+  }
 });
+
+Deno.test("[I-6] [I-18] a session goes on later while a paused daemon has one of its files", () => {
+  using bench = new StoreBench();
+  const [one, paused, next] = [1, 2, 3].map(() => bench.daemon(SAVES.local)) as Trio;
+  const tokens = [one.grant(1, "EX", { ...GRACED, name: "y" }), one.grant(2, "EX", GRACED)];
+  one.kill();
+  const answers: unknown[] = [];
+  const [tryLock, wait] = [paused.calls.tryLock.bind(paused.calls), Atomics.wait];
+  using _ = { [Symbol.dispose]: () => void (Atomics.wait = wait) };
+  paused.calls.tryLock = (...words) => {
+    const result = tryLock(...words);
+    while (answers.length < 2) {
+      let hasBlocked = false;
+      Atomics.wait = () => (hasBlocked = true, "timed-out");
+      answers.push([next.adopt("g"), next.adoptFault, hasBlocked]);
+      bench.nowMs += 100;
+    }
+    return result;
+  };
+  equal(paused.refusal(1, "EX"), "BUSY");
+  // Only the first try holds up the other clients.
+  deepEqual(answers, [[undefined, "STORE_UNAVAILABLE", true], [undefined, "STORE_UNAVAILABLE", false]]);
+  equal(paused.refusal(2, "EX", { name: "y" }), "BUSY");
+  deepEqual(next.adopt("g")?.lost, []);
+  deepEqual([next.verified(1, "g"), next.verified(2, "g")], tokens);
+});
+
+for (const [kind, saves] of Object.entries(SAVES)) {
+  Deno.test(`[I-6] [P-58] a lock in NL is verified, converted and continued after its file was closed (${kind})`, () => {
+    for (const first of ["NL", "EX"] as const) {
+      using bench = new StoreBench();
+      const one = bench.daemon(saves);
+      const token = one.grant(1, first, GRACED);
+      convert(bench, one, 1, "NL");
+      one.grant(1, "NL");
+      bench.pass(IDLE_FILE_MS + 3_000);
+      // On NFS files are closed only beside other work.
+      one.grant(2, "EX", { name: "y" });
+      equal(one.verified(1, "g"), token);
+      ok(one.holds(1));
+      one.kill();
+      const next = bench.daemon(saves);
+      deepEqual(next.adopt("g")?.lost, []);
+      bench.pass(IDLE_FILE_MS + 3_000);
+      convert(bench, next, 1, "EX");
+      next.work();
+      ok(next.verified(1, "g")! > token);
+    }
+  });
+}
 
 Deno.test("[I-1] a client that is late has lost its lock once another had the name, though a longer grace kept a weaker lock on it", () => {
   using bench = new StoreBench();
