@@ -18,6 +18,7 @@ import { dirname } from "node:path";
 import { X509Certificate } from "node:crypto";
 import process from "node:process";
 import { getHeapStatistics } from "node:v8";
+import type { Fault } from "../client/protocol/codes.ts";
 import { SILENT_BEATS_MAX } from "../client/protocol/limits.ts";
 import type { Guarantee } from "../client/protocol/messages.ts";
 import { SOFTWARE_VERSION } from "../client/protocol/version.ts";
@@ -517,7 +518,7 @@ function openStoreFor(
     }
     const { keepFiles, sole } = config;
     const calls = new CountedCalls(libc, operations, clock.running);
-    const onCall = operations.note.bind(operations);
+    const report = failureReporter(directory, throttledLog(log, resources.use(new Throttle())));
     return openStore(facts, {
       ...parts,
       saving: {
@@ -525,10 +526,11 @@ function openStoreFor(
         bootMs: () => libc.bootMs(),
         boot: readKernelText(libc, "/proc/sys/kernel/random/boot_id")?.trim(),
       },
-      effects: reportFailures(effects, { directory, log: throttledLog(log, resources.use(new Throttle())) }),
+      effects: (effect) => effects(effect.type === "refused" ? report(effect) : effect),
+      report,
       directory,
       calls,
-      onCall,
+      onCall: operations.note.bind(operations),
       keepFiles,
       sole,
     });
@@ -579,16 +581,14 @@ function prepareDirectory(config: Config, libc: Libc, log: Log, clock: Clock): v
 }
 
 /** Logs the failures of a directory. Clients are told which file is at fault, but not its path. */
-function reportFailures(
-  effects: (effect: StoreEffect) => void,
-  { directory, log }: { readonly directory: string; readonly log: Log },
-): (effect: StoreEffect) => void {
+function failureReporter(directory: string, log: Log): <T extends Fault>(fault: T) => T {
   const folders = [`${directory}/`, `${Deno.realPathSync(directory)}/`];
-  return (effect) => {
-    if (effect.type !== "refused") return effects(effect);
-    if (effect.code === "STORE_UNAVAILABLE") log.warn("directory.failed", { error: effect.message });
-    const message = folders.reduce((text, folder) => text.replaceAll(folder, ""), effect.message);
-    effects({ ...effect, message });
+  return (fault) => {
+    if (fault.code === "STORE_UNAVAILABLE") log.warn("directory.failed", { error: fault.message });
+    return {
+      ...fault,
+      message: folders.reduce((text, folder) => text.replaceAll(folder, ""), fault.message),
+    };
   };
 }
 

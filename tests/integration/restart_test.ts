@@ -3,6 +3,7 @@ import { deepEqual, equal, match, notEqual, ok, rejects, throws } from "node:ass
 import { existsSync } from "node:fs";
 import { type Client, connect, type Mode } from "../../client/mod.ts";
 import type { HeldLock } from "../../client/protocol/messages.ts";
+import { LOCK_TO_END, LOCK_WRITE } from "../../ffi/file_calls.ts";
 import { createApp } from "../../server/http/routes.ts";
 import { runCommand, startCommand } from "../support/command.ts";
 import {
@@ -20,6 +21,7 @@ import { checkHistory, type History } from "../support/history.ts";
 import { oneOf, type Random, randomFrom } from "../support/random.ts";
 import { connectRaw, TRANSPORTS } from "../support/raw_peer.ts";
 import { type RestGrant, RestPeer } from "../support/rest_peer.ts";
+import { LIBC } from "../support/store_bench.ts";
 
 /** How often a daemon is restarted: RESTARTS=3000 takes an hour. */
 const RESTARTS = Number(Deno.env.get("RESTARTS") ?? 8);
@@ -874,3 +876,31 @@ for (const request of ["renewal", "release", "grant over TCP", "grant over WebSo
     await client.close();
   });
 }
+
+Deno.test("[I-18] a lock whose file is busy at a resume goes on later; only the log has its path", async () => {
+  using directory = temporaryDirectory();
+  await using first = await startDaemonProcess(directory.path);
+  const url = `http://127.0.0.1:${first.httpPort}/v1/locks`;
+  const asked = { headers: { "Content-Type": "application/json" }, body: '{"name":"x","ttl":600000}' };
+  const { lock, key } = await (await fetch(url, { method: "POST", ...asked })).json();
+  const renew = async () => {
+    const response = await fetch(`${url}/${lock}/renew`, {
+      method: "POST",
+      headers: { "Distrilock-Key": key },
+    });
+    return [response.status, (await response.json()).detail];
+  };
+  await using next = await restart(first, directory.path, "SIGKILL");
+  {
+    using stack = new DisposableStack();
+    const fd = stack.adopt(LIBC.open(`${directory.path}/x.lck`, "existing"), (fd) => void LIBC.close(fd));
+    await eventually("the file is ours", () => LIBC.tryLock(fd, LOCK_WRITE, 0, LOCK_TO_END) === 0);
+    deepEqual(await renew(), [503, "Cannot lock x.lck now: another process has it"]);
+  }
+  deepEqual(await renew(), [200, undefined]);
+  const line = await eventually(
+    "it is logged",
+    () => next.log.find(({ event }) => event === "directory.failed"),
+  );
+  equal(line.error, `Cannot lock ${directory.path}/x.lck now: another process has it`);
+});

@@ -81,6 +81,8 @@ export interface DirectoryStoreOptions {
   readonly daemon: string;
   /** Makes an answer in the share of a session's client; resolves when that is done. Default: at once. */
   readonly answer?: (session: SessionId, work: () => void) => Promise<void>;
+  /** Logs the fault of a lock file at a resume, and returns what the client is told. Default: all of it. */
+  readonly report?: (fault: Fault) => Fault;
   /** Makes the arbiter, which keeps the claims. */
   readonly arbiter: (host: ArbiterHost) => Arbiter;
 }
@@ -121,10 +123,11 @@ export class DirectoryStore extends LockTable implements Store {
   readonly #renewing = new WeakMap<LockRequest, Task>();
   readonly #reads = new WeakMap<SessionLocks, Reads>();
   readonly #answer: DirectoryStoreOptions["answer"];
+  readonly #report: DirectoryStoreOptions["report"];
 
   /** Throws the errors of `arbiter`. */
   constructor(
-    { effects, clock, timers, limits, daemon, answer, arbiter: makeArbiter }: DirectoryStoreOptions,
+    { effects, clock, timers, limits, daemon, answer, report, arbiter: makeArbiter }: DirectoryStoreOptions,
   ) {
     const arbiter = makeArbiter({
       retry: (name, now) => table.retry(name, now),
@@ -141,6 +144,7 @@ export class DirectoryStore extends LockTable implements Store {
     // deno-lint-ignore no-this-alias -- the arbiter calls back, and not before it was made
     const table = this;
     this.#emit = effects;
+    this.#report = report;
     this.#daemon = daemon;
     this.#clock = clock;
     this.#timers = timers;
@@ -355,7 +359,7 @@ export class DirectoryStore extends LockTable implements Store {
         // Whoever has set a value has not died, and may still release it.
         for (const { place } of session.requests.values()) place.valueOpen = false;
         this.endSession(id, now);
-        done(isContinued);
+        done(this.#report?.(isContinued) ?? isContinued);
         return false;
       }
       if (isContinued || !place) continue;

@@ -1016,7 +1016,7 @@ for (const [kind, saves] of Object.entries(SAVES)) {
   Deno.test(`[I-6] [P-58] a lock in NL is verified, converted and continued after its file was closed (${kind})`, () => {
     for (const first of ["NL", "EX"] as const) {
       using bench = new StoreBench();
-      const one = bench.daemon(saves);
+      const one = bench.daemon({ ...saves, lanes: 1 });
       const token = one.grant(1, first, GRACED);
       convert(bench, one, 1, "NL");
       one.grant(1, "NL");
