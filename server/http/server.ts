@@ -436,7 +436,7 @@ export class HttpServer {
         }
         const peer = socket.remoteAddress ?? "";
         this.#options.connections.cameToWrongPort("http", { peer, speaks: "no TLS" });
-        const message = "Cannot read the request: this port is for HTTP, not for TCP clients, " +
+        const message = "Cannot read the request: this is the port for HTTP " +
           "and speaks TLS, want https:// or wss://";
         socket.end(wrongPortAnswer(first, message));
       });

@@ -108,8 +108,8 @@ export class Port {
             return undefined;
           }
           connections.cameToWrongPort("tcp", { peer: hostname, speaks: "no TLS" });
-          const state = "this port is for TCP clients, not for HTTP, and speaks TLS";
-          return wrongPortAnswer(first, `Cannot read the request: ${state}, want distrilocks://`);
+          const message = "Cannot read the request: this is the port for TCP clients";
+          return wrongPortAnswer(first, `${message} and speaks TLS, want distrilocks://`);
         };
         const tls = this.#context &&
           { secureContext: this.#context, scheduler: connections.scheduler, peer: hostname };

@@ -68,19 +68,22 @@ Deno.test({
     await using withTls = await startDaemon(`${directory.path}/tls`, flags, { log });
     await using plain = await startDaemon(`${directory.path}/plain`, [], { log });
     for (
-      const [port, scheme, use] of [[withTls.tcpPort, "distrilocks://", "TCP clients, not for HTTP"], [
+      const [port, scheme, use] of [[withTls.tcpPort, "distrilocks://", "TCP clients"], [
         withTls.httpPort,
         "https://",
-        "HTTP, not for TCP clients",
+        "HTTP",
       ]] as const
     ) {
       const response = await fetch(`http://127.0.0.1:${port}/livez`);
       equal(response.status, 400);
-      match(await response.text(), new RegExp(`: this port is for ${use}, and speaks TLS, want ${scheme}`));
+      match(
+        await response.text(),
+        new RegExp(`: this is the port for ${use} and speaks TLS, want ${scheme}`),
+      );
       const { id, error } = JSON.parse(await answerTo(port, `${JSON.stringify(HELLO)}\n`));
       deepEqual([id, error.code], [null, "BAD_REQUEST"]);
       match(await answerTo(port, "\x4b\x7f\x03\x01"), /LockResponse.*and speaks TLS/s, "in gob");
-      match(error.message, new RegExp(`: this port is for ${use}, and speaks TLS, want ${scheme}`));
+      match(error.message, new RegExp(`: this is the port for ${use} and speaks TLS, want ${scheme}`));
     }
     for (const port of [plain.tcpPort, plain.httpPort]) {
       // The beginning of a record with a ClientHello is answered by a fatal alert: protocol_version.
