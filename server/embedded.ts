@@ -10,6 +10,7 @@ import { type ConnectOptions, connectWith } from "../client/connect.ts";
 import type { OpenTransport } from "../client/transport/transport.ts";
 import { SYSTEM_CLOCK } from "./base/clock.ts";
 import { createLog, SILENT_LOG } from "./base/log.ts";
+import { runtimeFault } from "./base/system_error.ts";
 import { readConfig } from "./config/config.ts";
 import type { Daemon } from "./daemon.ts";
 
@@ -59,11 +60,14 @@ export interface DirectoryOptions extends Pick<ConnectOptions, "name" | "host" |
  * Deno.removeSync(directory, { recursive: true });
  * ```
  *
- * @throws {Error} when the directory cannot be used, or there is no C library: the message says which and
- *   why.
+ * @throws {Error} when the directory cannot be used, there is no C library, or Deno is older than 2.9: the
+ *   message says which and why.
  * @throws {LockError} with the code `BAD_REQUEST` for an invalid name.
  */
 export async function openDirectory(directory: string, options: DirectoryOptions = {}): Promise<Client> {
+  if (runtimeFault() && !Deno.build.standalone) {
+    throw new Error(`Cannot open ${directory}: ${runtimeFault()}`);
+  }
   const { name, host, reason, labels } = options;
   const { promise: broken, reject: onBroken } = Promise.withResolvers<never>();
   // Files are opened by their paths later, when the working directory may be another one. `resolve` would

@@ -4,8 +4,9 @@
  *
  * @module
  */
-import type { Command } from "../client/cli/command.ts";
+import { type Command, EXIT_CODES } from "../client/cli/command.ts";
 import { run } from "../client/cli/main.ts";
+import { runtimeFault } from "./base/system_error.ts";
 
 async function loadDaemonCommands(): Promise<readonly Command[]> {
   const { OUTPUT_OPTION } = await import("../client/cli/output.ts");
@@ -120,7 +121,11 @@ Without --server the claims are in the repository's own .git/distrilock, and no 
 }
 
 const [first = "serve", second, ...rest] = Deno.args;
-if (first === "doctor" && second === "--rival") {
+// A compiled program has no other runtime to choose: its daemon warns.
+if (runtimeFault() && !Deno.build.standalone) {
+  console.error(`distrilock: Cannot run: ${runtimeFault()}`);
+  Deno.exit(EXIT_CODES.unreachable);
+} else if (first === "doctor" && second === "--rival") {
   // The second process of an examination by `doctor`.
   const { playRival } = await import("./commands/doctor.ts");
   console.log(JSON.stringify(playRival(rest)));

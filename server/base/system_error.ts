@@ -1,5 +1,5 @@
 /**
- * Errors of the operating system, and of files for TLS.
+ * Errors of the operating system, of the runtime's version, and of files for TLS.
  *
  * @module
  */
@@ -25,6 +25,15 @@ export function orSay<T>(what: string, work: () => T): T {
     const advice = code === "EACCES" ? "; if another user, such as root, has made it, want chown" : "";
     throw Object.assign(new Error(`${what}: ${error.message}${advice}`, { cause: error }), { code });
   }
+}
+
+/**
+ * Says so if this Deno is too old for a daemon. 2.8 starts, but misses some ends of connections; earlier ones
+ * have no working TLS, WebSocket or etcd.
+ */
+export function runtimeFault(): string | undefined {
+  const [major = 0, minor = 0] = Deno.version.deno.split(".").map(Number);
+  return major > 2 || minor >= 9 ? undefined : `Deno ${Deno.version.deno} is too old, want 2.9 or later`;
 }
 
 /** What to do, by the words of the runtime: it has no codes for these. */

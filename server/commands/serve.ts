@@ -14,7 +14,7 @@ import { Libc, LibcUnavailableError, unixAddress, UnsupportedPlatformError } fro
 import { SYSTEM_CLOCK } from "../base/clock.ts";
 import { LimitsError } from "../base/limits.ts";
 import { createLog, LineWriter, type Log, type LogFields, type LogOptions } from "../base/log.ts";
-import { isOfSystem, TlsFilesError } from "../base/system_error.ts";
+import { isOfSystem, runtimeFault, TlsFilesError } from "../base/system_error.ts";
 import { type Config, managedCluster, readConfig } from "../config/config.ts";
 import { Daemon, type DaemonOptions } from "../daemon.ts";
 import { UnfitDirectoryError } from "../doctor/directory.ts";
@@ -58,6 +58,8 @@ export async function serve(argv: readonly string[]): Promise<number> {
       log.error("daemon.broken", { error });
       Deno.exit(EXIT_BROKEN);
     };
+    const warning = runtimeFault();
+    if (warning) log.warn("daemon.old_runtime", { warning });
     const member = await startMember(config, { libc, log, onBroken });
     const audit = openAudit(config, { log, write, libc });
     const daemon = await Daemon.start(config, {

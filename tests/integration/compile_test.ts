@@ -1,10 +1,12 @@
 // The one file that `deno task compile` makes: it has all that it needs in it, and works where there is no
 // other runtime, no home and no network.
-import { deepEqual, equal, match, ok } from "node:assert/strict";
+import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
+import { fileURLToPath } from "node:url";
 import { BareHost, compileProgram, compileWords } from "../support/compiled_program.ts";
 import { temporaryDirectory } from "../support/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../support/etcd_cluster.ts";
 import { NEVER_MS } from "../support/eventually.ts";
+import { openToolbox, runProgram } from "../runtimes/toolbox.ts";
 import { PACKAGES } from "../tidy/imports.ts";
 
 const ROOT = new URL("../../", import.meta.url);
@@ -100,6 +102,23 @@ Deno.test("the compiled program is daemon and client in one file", async (test) 
     const { code, output, errors } = await host.run(workers, [daemon.server, directory.path]);
     deepEqual([code, output], [0, "renewed\ndone\n"], errors);
   });
+});
+
+const oldDeno = (await openToolbox()).compiler?.deno;
+if (!oldDeno) console.warn("skipped: the start on an old Deno, since there is none for this machine");
+
+Deno.test("the sources say so when Deno is too old for them", { ignore: !oldDeno }, async () => {
+  using directory = temporaryDirectory();
+  const run = (...args: string[]) => runProgram(oldDeno!, args, { cwd: directory.path });
+  const config = ["--quiet", "--frozen", "--config", fileURLToPath(new URL("deno.json", ROOT))];
+  await rejects(
+    run("run", "-A", ...config, `${ROOT}server/main.ts`),
+    /ended with 69\s+distrilock: Cannot run: Deno 2\.7\.11 is too old, want 2\.9 or later\n$/,
+  );
+  await rejects(
+    run("eval", ...config, `import { openDirectory } from "${ROOT}mod.ts"; await openDirectory("locks");`),
+    /Cannot open locks: Deno 2\.7\.11 is too old, want 2\.9 or later/,
+  );
 });
 
 /** Returns the packages that a command of Deno fetches when it has none. */
