@@ -1020,15 +1020,15 @@ for (const [kind, saves] of Object.entries(SAVES)) {
       const token = one.grant(1, first, GRACED);
       convert(bench, one, 1, "NL");
       one.grant(1, "NL");
-      bench.pass(IDLE_FILE_MS + 3_000);
-      // On NFS files are closed only beside other work.
+      bench.pass(4 * IDLE_FILE_MS);
+      // On NFS files are closed later, and only beside other work.
       one.grant(2, "EX", { name: "y" });
       equal(one.verified(1, "g"), token);
       ok(one.holds(1));
       one.kill();
       const next = bench.daemon(saves);
       deepEqual(next.adopt("g")?.lost, []);
-      bench.pass(IDLE_FILE_MS + 3_000);
+      bench.pass(4 * IDLE_FILE_MS);
       convert(bench, next, 1, "EX");
       next.work();
       ok(next.verified(1, "g")! > token);
