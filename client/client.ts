@@ -583,6 +583,9 @@ export class Client extends Requester implements AsyncDisposable {
    * other daemons of the directory are found within some 1.5 s. While no server can be reached, nothing is
    * told.
    *
+   * To end it from outside its loop, abort `signal`: as with any generator, `return()` waits for a pending
+   * `next()`.
+   *
    * ```ts ignore
    * for await (const found of client.leader("scheduler")) console.log(found?.value ?? "nobody leads");
    * ```
