@@ -190,16 +190,19 @@ export class LockTable {
     this.sessions.set(id, new SessionLocks(id, client, graceMs, account, countsTtl, this.#used));
   }
 
-  /** Ends a session with all its locks and waits. Emits no effect for the session itself. */
-  endSession(id: SessionId, now: number): void {
+  /**
+   * Ends a session with all its locks and waits. Emits no effect for the session itself. `isKept`: its locks
+   * can still go on from a journal, so watchers are told of no loss.
+   */
+  endSession(id: SessionId, now: number, { isKept = false } = {}): void {
     const session = this.sessions.get(id);
     if (!session) return;
     this.sessions.delete(id);
     const requests = [...session.requests.values()];
     const touched = resourcesOfAll(requests);
     for (const request of requests) {
-      if (request.state === "held") this.#answers.happened("lost", request, "session");
-      else this.#answers.gaveUp(request, "session");
+      if (request.state !== "held") this.#answers.gaveUp(request, "session");
+      else if (!isKept) this.#answers.happened("lost", request, "session");
       if (request.conversion) this.#endConversion(request.conversion);
       this.#end(request, "died");
     }

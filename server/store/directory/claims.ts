@@ -86,6 +86,8 @@ const BREAK_TRIES = 10;
 const RECLAIM_MS_MAX = 500;
 /** Time without such waits after one that was in vain, in milliseconds: they hold up all clients. */
 const RECLAIM_PAUSE_MS = 10_000;
+/** Interval for wiping the marks of former daemons from files that are held, in milliseconds. */
+export const FORMER_MARKS_INTERVAL_MS = 600_000;
 const SLEEPER = new Int32Array(new SharedArrayBuffer(4));
 /**
  * How often it is checked whether other daemons wait for a lock whose holder wants to know, in milliseconds.
@@ -156,6 +158,8 @@ export class LocalClaims implements Claims {
   readonly #head = new Uint8Array(HEAD_BYTES);
   /** How long {@link reclaim} has waited in the present turn, and the time of that turn. */
   readonly #reclaimed = { waitedMs: 0, now: -1 };
+  /** The files that {@link wipeEndedMarks} still has to read, and when it begins again. */
+  #continued = { files: [] as LockFile[], dueMs: 0 };
 
   constructor(options: LocalClaimsOptions) {
     const { calls, files, ledger, clock, sole = false, turns = LOCAL_TURNS, timers = new Timers() } = options;
@@ -316,6 +320,23 @@ export class LocalClaims implements Claims {
     this.#marks.wipeFormer(file, this.#head);
   }
 
+  /**
+   * Wipes the marks of ended runs from some files of continued locks. These may be held for months, and after
+   * a week it is forgotten that those marks count for nothing.
+   */
+  protected wipeEndedMarks(now: number): void {
+    if (this.#continued.files.length === 0 && now >= this.#continued.dueMs) {
+      const files = this.#files.all().filter(({ marks }) => marks.knowsDead);
+      this.#continued = { files, dueMs: now + FORMER_MARKS_INTERVAL_MS };
+    }
+    for (const file of this.#timers.takeSome(this.#continued.files, SWEPT_AT_ONCE)) {
+      if (file.claim === "NL" || file.fd < 0 || this.#calls.read(file.fd, this.#head.fill(0), 0) < 0) {
+        continue;
+      }
+      this.#marks.wipeEnded(file, this.#head);
+    }
+  }
+
   prolong({ resource, mode, graceMs }: Wanted): Fault | undefined {
     const file = this.#files.get(resource.name);
     if (!file || mode === "NL" || graceMs === 0 || file.marks.suffices({ mode, graceMs })) return undefined;
@@ -405,6 +426,7 @@ export class LocalClaims implements Claims {
 
   #settle(file: LockFile, union: Mode, now: number): void {
     file.isUnsettled = false;
+    if (file.value && !covers(union, "PW")) this.#values.forgetWriter(file);
     if (union === "NL" && file.marks.knowsDead && this.#calls.read(file.fd, this.#head.fill(0), 0) > 0) {
       this.#marks.wipeExpired(file, this.#head);
     }
@@ -861,6 +883,7 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
     const lost = this.#ledger.look() ? this.#files.giveUpAll() : sole ? [] : this.#files.giveUpDeleted();
     for (const name of lost) this.#host.lose(name, now);
     this.settleAgain(now);
+    this.wipeEndedMarks(now);
     this.#sweepSome(now);
     this.#closeIdle(now);
     const isNeeded = this.#files.size > 0 || this.#isSweeping || !this.#ledger.usable;

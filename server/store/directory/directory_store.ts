@@ -358,7 +358,8 @@ export class DirectoryStore extends LockTable implements Store {
       if (typeof isContinued === "object") {
         // Whoever has set a value has not died, and may still release it.
         for (const { place } of session.requests.values()) place.valueOpen = false;
-        this.endSession(id, now);
+        this.#saved?.end(id);
+        super.endSession(id, now, { isKept: true });
         done(this.#report?.(isContinued) ?? isContinued);
         return false;
       }

@@ -6,9 +6,9 @@
  *
  * A mark is never stronger than its claim: it is written after the claim is granted, and weakened before the
  * claim is. So a conflicting mark under a claim that was just granted is of a dead daemon: the new one waits
- * for its grace as for a holder. Only its owner writes a slot. The mark of a dead daemon is wiped by one that
- * has the whole file, or that keeps the slot from others meanwhile. `docs/design/0020-grace-marks.md` gives
- * the reasons.
+ * for its grace as for a holder. Only its owner writes a slot. The mark of a dead daemon is wiped or moved by
+ * one that has the whole file, or that keeps the slot from others meanwhile.
+ * `docs/design/0020-grace-marks.md` gives the reasons.
  *
  * @module
  */
@@ -251,7 +251,7 @@ export class GraceMarks {
   /** Leaves a mark of this daemon for a lock of a dead run that it continues. Throws a LockFileError. */
   take(file: LockFile, head: Uint8Array, run: number, wanted: Wanted): void {
     if (wanted.mode === "NL" || file.marks.suffices(wanted)) return;
-    if (this.#wouldOverwrite(file, head, run)) {
+    if (this.#wouldOverwrite(file, head, run) && !this.#moveAside(file, head, run)) {
       throw new LockFileError(`Cannot write ${file.path}: the slot has the mark of a lock that is not over`);
     }
     const slots = ALL_SLOTS.filter((slot) => {
@@ -285,7 +285,7 @@ export class GraceMarks {
 
   /**
    * Whether a third daemon, which has ended, left a valid mark in this daemon's slot: then its journal, which
-   * would have kept the slot, could not be written, or all slots have one.
+   * would have kept the slot, could not be written or is long gone, or all slots have one.
    */
   #wouldOverwrite({ name, marks }: LockFile, head: Uint8Array, run: number): boolean {
     const { slot } = this.#ledger;
@@ -293,6 +293,43 @@ export class GraceMarks {
     if (!mark || runOf(mark) === run || marks.isOver(slot, mark, this.#clock.now())) return false;
     const { mode, deadForMs } = this.#left(slot, mark, name);
     return mode !== "NL" && deadForMs <= graceOf(mark);
+  }
+
+  /**
+   * Copies the mark in this daemon's slot to another one, where it counts as well, if no journal explains it.
+   * Without an empty slot it replaces a mark that says no more, but not that of `run`. False: it cannot.
+   */
+  #moveAside({ fd, name }: LockFile, head: Uint8Array, run: number): boolean {
+    const own = this.#ledger.slot;
+    const mark = readMark(head, own) as Mark;
+    if (this.runs.leftOn?.(own, runOf(mark), name)) return false;
+    const empty = ALL_SLOTS.filter((slot) => !readMark(head, slot));
+    const covered = ALL_SLOTS.filter((slot) => {
+      const other = slot === own ? undefined : readMark(head, slot);
+      return other && runOf(other) !== run && covers(mark.mode, other.mode) &&
+        graceOf(other) <= graceOf(mark);
+    });
+    let isCopied = false;
+    for (const slot of [...empty, ...covered]) {
+      this.#ledger.whileFree(slot, () => {
+        if (this.#calls.read(fd, this.#line.fill(0), slotAt(slot)) < 0) return;
+        // Another daemon may have left its own there since.
+        if (readNumber(this.#line, 0, LETTER) !== readNumber(head, slotAt(slot), LETTER)) return;
+        writeLine(this.#line, 0, { letter: LETTER, ...mark, origin: "d" });
+        isCopied = this.#calls.write(fd, this.#line, slotAt(slot)) === LINE_BYTES;
+      });
+      if (isCopied) break;
+    }
+    return isCopied;
+  }
+
+  /** Wipes the marks of runs of which nothing is left from a file that is held. */
+  wipeEnded(file: LockFile, head: Uint8Array): void {
+    const slots = ALL_SLOTS.filter((slot) => {
+      const mark = file.marks.isOwn(slot) ? undefined : readMark(head, slot);
+      return mark && this.runs.isOver?.(slot, runOf(mark));
+    });
+    if (slots.length > 0) this.#wipe(file, head, slots);
   }
 
   /**

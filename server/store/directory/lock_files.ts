@@ -83,6 +83,11 @@ export class LockFiles {
     return this.#files.get(name);
   }
 
+  /** Returns the open files. */
+  all(): LockFile[] {
+    return [...this.#files.values()];
+  }
+
   /** Opens the file of a name, and creates it if it is missing; or returns why that failed. */
   open(name: string, now: number): LockFile | Fault {
     const known = this.#files.get(name);

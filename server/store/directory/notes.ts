@@ -101,6 +101,11 @@ export class ValueBlocks {
     this.#open.add(file);
   }
 
+  /** Takes {@link goesOn} back, and leaves the value as it is: its writer may still go on later. */
+  forgetWriter(file: LockFile): void {
+    this.#open.delete(file);
+  }
+
   /** Closes the value: its writer has released the lock, or died. Returns whether it left an empty one. */
   close(file: LockFile, how: "released" | "died"): boolean {
     this.#open.delete(file);

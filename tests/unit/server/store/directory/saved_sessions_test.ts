@@ -10,7 +10,11 @@ import { nameState } from "../../../../../server/lock/answers.ts";
 import type { Acquire, SessionId } from "../../../../../server/lock/commands.ts";
 import { namesOfPaths } from "../../../../../server/lock/paths.ts";
 import { slotNames } from "../../../../../server/lock/slots.ts";
-import { IDLE_FILE_MS, NOTE_INTERVAL_MS } from "../../../../../server/store/directory/claims.ts";
+import {
+  FORMER_MARKS_INTERVAL_MS,
+  IDLE_FILE_MS,
+  NOTE_INTERVAL_MS,
+} from "../../../../../server/store/directory/claims.ts";
 import { MARK_RETRY_MS, RUNS } from "../../../../../server/store/directory/grace_marks.ts";
 import { PRIVATE_DIRECTORY } from "../../../../../server/store/directory/lock_files.ts";
 import { SEARCHES_MAX } from "../../../../../server/store/directory/nfs/nfs_claims.ts";
@@ -368,11 +372,82 @@ Deno.test("[I-12] a continued lock does not write over the mark of a daemon whos
   // The clock picks the slot of the first one.
   bench.wallOffsetMs += MARK_SLOTS - 2;
   const next = bench.daemon({ saves: true });
-  next.adopt("g");
+  deepEqual(next.adopt("g")?.lost, []);
   next.kill();
+  const writer = bench.daemon({ saves: true });
+  equal(writer.refusal(1, "PW"), "BUSY");
+  bench.pass(GRACE_MS + MARK_RETRY_MS);
+  equal(writer.refusal(2, "PW"), "BUSY");
   equal(bench.daemon({ saves: true }).refusal(1, "PW"), "BUSY");
-  bench.pass(GRACE_MS);
-  equal(bench.daemon({ saves: true }).refusal(1, "PW"), "BUSY");
+});
+
+/** Deletes what stays of old journals, as a start does after a week. */
+function forgetEnded(bench: StoreBench): void {
+  const folder = bench.path(`${PRIVATE_DIRECTORY}/ended`);
+  if (existsSync(folder)) Deno.removeSync(folder, { recursive: true });
+}
+
+for (const [kind, saves] of Object.entries(SAVES)) {
+  Deno.test(`[I-18] a lock goes on though nothing is known any more of its earlier daemons (${kind})`, () => {
+    using bench = new StoreBench();
+    let daemon = bench.daemon(saves);
+    for (const [lock, mode] of MODES.entries()) daemon.grant(lock + 1, mode, { ...GRACED, name: mode });
+    for (let restart = 0; restart < MARK_SLOTS + 6; restart++) {
+      const earlier = journals(bench);
+      daemon.kill();
+      // The clock picks the same slot each time.
+      bench.wallOffsetMs = BENCH_START_MS - bench.nowMs - bench.daemons.length;
+      daemon = bench.daemon(saves);
+      deepEqual(daemon.adopt("g")?.lost, [], `restart ${restart}`);
+      for (const name of earlier) Deno.removeSync(bench.path(`${PRIVATE_DIRECTORY}/${name}`));
+    }
+  });
+
+  if (kind === "NFS") continue;
+  Deno.test(`[I-15] a lock that was held through restarts that are weeks apart is free at its release (${kind})`, () => {
+    for (const mode of MODES) {
+      using bench = new StoreBench();
+      let daemon = bench.daemon(saves);
+      daemon.grant(1, mode, GRACED);
+      for (let restart = 0; restart < 2; restart++) {
+        for (let look = 0; look < 3; look++) {
+          bench.nowMs += FORMER_MARKS_INTERVAL_MS;
+          bench.pass(2);
+        }
+        ok(daemon.verified(1, "g"));
+        daemon.kill();
+        forgetEnded(bench);
+        daemon = bench.daemon(saves);
+        deepEqual(daemon.adopt("g")?.lost, []);
+      }
+      daemon.release(1, "g");
+      daemon.grant(1, "EX");
+    }
+  });
+}
+
+Deno.test("[P-55] [P-59] a refused resume tells watchers of no loss, and decides nothing about a value", () => {
+  for (const comesBack of [false, true]) {
+    using bench = new StoreBench();
+    const one = bench.daemon(SAVES.local);
+    one.grant(1, "EX", GRACED);
+    one.setValue(1, "half done", "g");
+    one.grant(2, "EX", { ...GRACED, name: "y" });
+    one.kill();
+    const next = bench.daemon(SAVES.local);
+    const told: string[] = [];
+    next.store.watch(({ what }) => told.push(what));
+    const open = next.calls.open.bind(next.calls);
+    next.calls.open = (path, mode) => path.endsWith("/y.lck") ? -ERRNO.EIO : open(path, mode);
+    deepEqual([next.adopt("g"), next.adoptFault, told], [undefined, "STORE_UNAVAILABLE", []]);
+    next.calls.open = open;
+    if (comesBack) {
+      next.adopt("g");
+      next.release(1, "g");
+    }
+    waited(bench, next, 1, "EX");
+    deepEqual(next.grants().at(-1)?.value, { text: "half done", valid: comesBack });
+  }
 });
 
 Deno.test("[I-12] a lock is kept for its grace though the journal could not be written", () => {
