@@ -6,9 +6,14 @@
  */
 import { type Command, EXIT_CODES } from "../client/cli/command.ts";
 import { run } from "../client/cli/main.ts";
-import { runtimeFault } from "./base/system_error.ts";
 
 async function loadDaemonCommands(): Promise<readonly Command[]> {
+  const fault = (await import("./base/system_error.ts")).runtimeFault();
+  // A compiled program has no other runtime to choose: its daemon warns.
+  if (fault && !Deno.build.standalone) {
+    console.error(`distrilock: Cannot run: ${fault}`);
+    Deno.exit(EXIT_CODES.unreachable);
+  }
   const { OUTPUT_OPTION } = await import("../client/cli/output.ts");
   const { configOptions } = await import("./config/options.ts");
   const options = configOptions();
@@ -121,11 +126,7 @@ Without --server the claims are in the repository's own .git/distrilock, and no 
 }
 
 const [first = "serve", second, ...rest] = Deno.args;
-// A compiled program has no other runtime to choose: its daemon warns.
-if (runtimeFault() && !Deno.build.standalone) {
-  console.error(`distrilock: Cannot run: ${runtimeFault()}`);
-  Deno.exit(EXIT_CODES.unreachable);
-} else if (first === "doctor" && second === "--rival") {
+if (first === "doctor" && second === "--rival") {
   // The second process of an examination by `doctor`.
   const { playRival } = await import("./commands/doctor.ts");
   console.log(JSON.stringify(playRival(rest)));
