@@ -68,6 +68,25 @@ foreignTest(
   },
 );
 
+foreignTest(
+  "each resume waits a moment for a program, though an earlier one did so in vain",
+  async (bench, foreign) => {
+    const one = bench.daemon({ saves: true });
+    for (const session of ["first", "second"]) one.grant(1, "PR", { ...GRACED, session });
+    one.kill();
+    equal(await foreign.lock("exclusive"), "locked");
+    const next = bench.daemon({ saves: true });
+    const { wait } = Atomics;
+    using _ = { [Symbol.dispose]: () => void (Atomics.wait = wait) };
+    for (const session of ["first", "second"]) {
+      let hasWaited = false;
+      Atomics.wait = () => (hasWaited = true, "timed-out");
+      bench.nowMs++;
+      deepEqual([next.adopt(session)?.lost.length, hasWaited], [1, true]);
+    }
+  },
+);
+
 foreignTest("our modes keep foreign locks out as EX and PR would", async (bench, foreign) => {
   const daemon = bench.daemon();
   const expected = {

@@ -84,7 +84,7 @@ const BREAK_TRIES = 10;
  * files of a daemon that had thousands of them.
  */
 const RECLAIM_MS_MAX = 500;
-/** Time without such waits after one that was in vain, in milliseconds: they hold up all clients. */
+/** Time without waits for daemons after one that was in vain, in milliseconds: they hold up all clients. */
 const RECLAIM_PAUSE_MS = 10_000;
 /** Interval for wiping the marks of former daemons from files that are held, in milliseconds. */
 export const FORMER_MARKS_INTERVAL_MS = 600_000;
@@ -158,8 +158,10 @@ export class LocalClaims implements Claims {
   readonly #head = new Uint8Array(HEAD_BYTES);
   /** How long {@link reclaim} has waited in the present turn, and the time of that turn. */
   readonly #reclaimed = { waitedMs: 0, now: -1 };
+  /** From when it waits for other daemons again: monotonic milliseconds. */
+  #waitsFromMs = 0;
   /** The files that {@link wipeEndedMarks} still has to read, and when it begins again. */
-  #continued = { files: [] as LockFile[], dueMs: 0 };
+  #unwiped: { readonly files: LockFile[]; readonly dueMs: number };
 
   constructor(options: LocalClaimsOptions) {
     const { calls, files, ledger, clock, sole = false, turns = LOCAL_TURNS, timers = new Timers() } = options;
@@ -170,6 +172,7 @@ export class LocalClaims implements Claims {
       // Requests that still wait have registered for the next try.
       if (file.heapIndex === -1) this.endAwaiting(file.name);
     }, ({ name }) => this.#host?.waiterOf(name) ?? "");
+    this.#unwiped = { files: [], dueMs: clock.now() + FORMER_MARKS_INTERVAL_MS };
     this.#isSole = sole;
     this.#calls = calls;
     this.#libc = options.libc;
@@ -321,15 +324,14 @@ export class LocalClaims implements Claims {
   }
 
   /**
-   * Wipes the marks of ended runs from some files of continued locks. These may be held for months, and after
+   * Wipes the marks of ended runs from some files that are held. They may be held for months, and after
    * a week it is forgotten that those marks count for nothing.
    */
   protected wipeEndedMarks(now: number): void {
-    if (this.#continued.files.length === 0 && now >= this.#continued.dueMs) {
-      const files = this.#files.all().filter(({ marks }) => marks.knowsDead);
-      this.#continued = { files, dueMs: now + FORMER_MARKS_INTERVAL_MS };
+    if (this.#unwiped.files.length === 0 && now >= this.#unwiped.dueMs) {
+      this.#unwiped = { files: this.#files.all(), dueMs: now + FORMER_MARKS_INTERVAL_MS };
     }
-    for (const file of this.#timers.takeSome(this.#continued.files, SWEPT_AT_ONCE)) {
+    for (const file of this.#timers.takeSome(this.#unwiped.files, SWEPT_AT_ONCE)) {
       if (file.claim === "NL" || file.fd < 0 || this.#calls.read(file.fd, this.#head.fill(0), 0) < 0) {
         continue;
       }
@@ -366,8 +368,8 @@ export class LocalClaims implements Claims {
   /** Claims a file for a lock whose grace mark stands. Returns false when another program has taken it. */
   #claimSoon(file: LockFile, union: Exclude<Mode, "NL">, now: number): boolean | Fault {
     const reclaimed = this.#reclaimed;
-    const isPausing = reclaimed.waitedMs > RECLAIM_MS_MAX && now < reclaimed.now + RECLAIM_PAUSE_MS;
-    if (reclaimed.now !== now && !isPausing) Object.assign(reclaimed, { now, waitedMs: 0 });
+    if (reclaimed.now !== now) Object.assign(reclaimed, { now, waitedMs: 0 });
+    const { type, start, length } = claimRange(union, FIELD);
     for (let tries = 0;; tries++) {
       const refused = this.#claim(file, union, now);
       if (!refused) return true;
@@ -375,11 +377,15 @@ export class LocalClaims implements Claims {
       // A worker does not wait: the main thread asks again.
       if (!this.#host) break;
       if (tries < RECLAIM_SPINS) continue;
-      if (++reclaimed.waitedMs > RECLAIM_MS_MAX) break;
+      const isForeign = this.#libc?.hasProcessLock(file.fd, type, start, length);
+      if (!isForeign && now < this.#waitsFromMs) break;
+      if (++reclaimed.waitedMs > RECLAIM_MS_MAX) {
+        if (isForeign) return false;
+        this.#waitsFromMs = now + RECLAIM_PAUSE_MS;
+        break;
+      }
       Atomics.wait(SLEEPER, 0, 0, 1);
     }
-    const { type, start, length } = claimRange(union, FIELD);
-    if (this.#libc?.hasProcessLock(file.fd, type, start, length)) return false;
     // A daemon will respect the mark. Ending the lock would free the name while its holder still works.
     return { code: "STORE_UNAVAILABLE", message: `Cannot lock ${file.path} now: another process has it` };
   }

@@ -46,6 +46,7 @@ import {
   Journals,
   type SavedRequest,
   type SessionJournals,
+  slotsOfJournals,
   type TakenSession,
   type Weights,
 } from "./journal.ts";
@@ -177,6 +178,7 @@ export class DirectoryStore extends LockTable implements Store {
       commit: () => store.commit(),
       leftOn: (slot, run, name) => journals.leftOn({ slot, run }, name),
       isOver: (slot, run) => journals.isOver({ slot, run }),
+      slotsOfJournals: () => slotsOfJournals(directory),
       holderOf: (name, run) => journals.holderOf(name, run),
       break: (breaking, free) => journals.break(breaking, free),
     };

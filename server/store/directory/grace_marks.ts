@@ -20,6 +20,7 @@ import { errnoText } from "../../../ffi/errno.ts";
 import type { FileCalls } from "../../../ffi/file_calls.ts";
 import { assert } from "../../base/assert.ts";
 import type { Clock } from "../../base/clock.ts";
+import { isOfSystem } from "../../base/system_error.ts";
 import { compatible, covers, MODE_BIT, union } from "../../lock/mode.ts";
 import type { Ledger } from "./ledger.ts";
 import type { LockFile } from "./lock_files.ts";
@@ -102,6 +103,8 @@ export interface Runs {
   leftOn?(slot: number, run: number, name: string): Left | undefined;
   /** Whether nothing is left of that run on any name. */
   isOver?(slot: number, run: number): boolean;
+  /** Returns the slots of all runs that have a journal. Throws an error of the operating system. */
+  slotsOfJournals?(): ReadonlySet<number>;
   /** Returns a client that has a lock on `name` of a run that has ended. */
   holderOf?(name: string, run: number): Party | undefined;
   /** Ends the locks of such daemons with that token, as `Journals.break`; returns who had them. */
@@ -303,9 +306,10 @@ export class GraceMarks {
     const own = this.#ledger.slot;
     const mark = readMark(head, own) as Mark;
     if (this.runs.leftOn?.(own, runOf(mark), name)) return false;
-    const empty = ALL_SLOTS.filter((slot) => !readMark(head, slot));
-    const covered = ALL_SLOTS.filter((slot) => {
-      const other = slot === own ? undefined : readMark(head, slot);
+    const spare = this.#spareSlots();
+    const empty = spare.filter((slot) => !readMark(head, slot));
+    const covered = spare.filter((slot) => {
+      const other = readMark(head, slot);
       return other && runOf(other) !== run && covers(mark.mode, other.mode) &&
         graceOf(other) <= graceOf(mark);
     });
@@ -317,10 +321,21 @@ export class GraceMarks {
         if (readNumber(this.#line, 0, LETTER) !== readNumber(head, slotAt(slot), LETTER)) return;
         writeLine(this.#line, 0, { letter: LETTER, ...mark, origin: "d" });
         isCopied = this.#calls.write(fd, this.#line, slotAt(slot)) === LINE_BYTES;
-      });
+      }, { isAlone: true });
       if (isCopied) break;
     }
     return isCopied;
+  }
+
+  /** Returns the other slots that have no journal: no session can go on by their marks. */
+  #spareSlots(): number[] {
+    try {
+      const needed = this.runs.slotsOfJournals?.();
+      return ALL_SLOTS.filter((slot) => slot !== this.#ledger.slot && !needed?.has(slot));
+    } catch (error) {
+      if (!isOfSystem(error)) throw error;
+      return [];
+    }
   }
 
   /** Wipes the marks of runs of which nothing is left from a file that is held. */

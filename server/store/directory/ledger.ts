@@ -203,11 +203,13 @@ export class Ledger {
     this.#transaction((top) => this.#raise(Math.max(top, token + TOKENS_RESERVED)));
   }
 
-  /** Calls `work` if no other daemon has a slot for grace marks; none gets it meanwhile. */
-  whileFree(slot: number, work: () => void): void {
+  /**
+   * Calls `work` if no other daemon has a slot for grace marks; none gets it meanwhile. Several daemons may
+   * wipe marks there at once. One that writes a mark has to be alone: `isAlone`.
+   */
+  whileFree(slot: number, work: () => void, { isAlone = false } = {}): void {
     const [isOwn, byte] = [slot === this.slot, this.#slotsAt + slot];
-    // Several daemons may do so at once, in different files.
-    if (!isOwn && this.#calls.tryLock(this.#fd, LOCK_READ, byte, 1) < 0) return;
+    if (!isOwn && this.#calls.tryLock(this.#fd, isAlone ? LOCK_WRITE : LOCK_READ, byte, 1) < 0) return;
     work();
     if (!isOwn) this.#calls.tryLock(this.#fd, LOCK_UNLOCK, byte, 1);
   }

@@ -87,7 +87,7 @@ export class ClaimHost {
     });
     const clock = { now: bootMs, wallMs };
     this.#claims = new LocalClaims({ calls: direct, files, ledger, clock, turns: NFS_TURNS });
-    this.#claims.runs = { run };
+    this.#claims.runs = { run, slotsOfJournals: () => slotsOfJournals(directory) };
     this.#journals = new Journals(direct, directory, clock, { run, slot, isLate: true });
     this.#journals.onDropped = (locks) => this.#dropped += locks;
     this.#roster = new Roster(direct, `${path}/roster`);
@@ -419,14 +419,14 @@ export class PatientLedger implements TokenSource, Slots {
     this.#use((ledger) => ledger.cover(token));
   }
 
-  whileFree(slot: number, work: () => void): void {
+  whileFree(...[slot, work, options]: Parameters<Ledger["whileFree"]>): void {
     try {
       this.#use((ledger) =>
         ledger.whileFree(slot, () => {
           // Unlocking clears the kernel's mark that the locks of a descriptor were lost.
           ledger.prove();
           work();
-        })
+        }, options)
       );
     } catch (error) {
       // The slot may have an owner.

@@ -19,7 +19,7 @@ import { MARK_RETRY_MS, RUNS } from "../../../../../server/store/directory/grace
 import { PRIVATE_DIRECTORY } from "../../../../../server/store/directory/lock_files.ts";
 import { SEARCHES_MAX } from "../../../../../server/store/directory/nfs/nfs_claims.ts";
 import { secretOf } from "../../../../../server/store/directory/saved_sessions.ts";
-import { MARK_SLOTS } from "../../../../../server/store/directory/record.ts";
+import { MARK_SLOTS, slotAt } from "../../../../../server/store/directory/record.ts";
 import type { Adopted } from "../../../../../server/store/store.ts";
 import { type CallKind, FaultyFiles } from "../../../../support/faulty_files.ts";
 import { forgetfulFiles } from "../../../../support/forgetful_files.ts";
@@ -381,6 +381,43 @@ Deno.test("[I-12] a continued lock does not write over the mark of a daemon whos
   equal(bench.daemon({ saves: true }).refusal(1, "PW"), "BUSY");
 });
 
+Deno.test("[I-12] two daemons that make room for their marks at once keep both of the marks they found", () => {
+  using bench = new StoreBench();
+  const daemonAt = (slot: number) => {
+    bench.wallOffsetMs = BENCH_START_MS - bench.daemons.length + slot;
+    return bench.daemon(SAVES.local);
+  };
+  for (const [slot, mode] of [[10, "CR"], [11, "PR"], [20, "CR"], [21, "CR"]] as const) {
+    daemonAt(slot).grant(1, mode, { ...GRACED, session: `at${slot}` });
+  }
+  for (const name of journals(bench).filter((name) => name.startsWith("journal-1"))) {
+    Deno.removeSync(bench.path(`${PRIVATE_DIRECTORY}/${name}`));
+  }
+  for (const daemon of bench.daemons) daemon.kill();
+  const [one, other] = [daemonAt(10), daemonAt(11)];
+  const write = one.calls.write.bind(one.calls);
+  one.calls.write = (fd, from, offset) => {
+    if (offset === slotAt(0)) other.adopt("at21");
+    return write(fd, from, offset);
+  };
+  one.adopt("at20");
+  ok(one.holds(1, "at20") && other.holds(1, "at21"));
+  equal(daemonAt(30).refusal(1, "PW"), "BUSY");
+});
+
+onEach("[I-18] readers at two daemons go on though all slots of their file have marks", (saves) => {
+  using bench = new StoreBench();
+  let daemons = [bench.daemon(saves), bench.daemon(saves)];
+  daemons.forEach((daemon, index) => daemon.grant(1, "PR", { ...GRACED, session: `g${index}` }));
+  for (let restart = 0; restart < MARK_SLOTS; restart++) {
+    const earlier = journals(bench);
+    for (const daemon of daemons) daemon.kill();
+    daemons = [bench.daemon(saves), bench.daemon(saves)];
+    daemons.forEach((daemon, index) => deepEqual(daemon.adopt(`g${index}`)?.lost, [], `restart ${restart}`));
+    for (const name of earlier) Deno.removeSync(bench.path(`${PRIVATE_DIRECTORY}/${name}`));
+  }
+});
+
 /** Deletes what stays of old journals, as a start does after a week. */
 function forgetEnded(bench: StoreBench): void {
   const folder = bench.path(`${PRIVATE_DIRECTORY}/ended`);
@@ -418,7 +455,10 @@ for (const [kind, saves] of Object.entries(SAVES)) {
         daemon.kill();
         forgetEnded(bench);
         daemon = bench.daemon(saves);
+        // Its mark is then sufficient for the lock that goes on.
+        if (mode === "PR") daemon.grant(1, mode, { ...GRACED, session: "new" });
         deepEqual(daemon.adopt("g")?.lost, []);
+        daemon.end("new");
       }
       daemon.release(1, "g");
       daemon.grant(1, "EX");
