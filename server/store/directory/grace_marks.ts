@@ -315,6 +315,8 @@ export class GraceMarks {
     });
     let isCopied = false;
     for (const slot of [...empty, ...covered]) {
+      // There it would pass for the mark of an ended run that had the same number.
+      if (this.runs.isOver?.(slot, runOf(mark))) continue;
       this.#ledger.whileFree(slot, () => {
         if (this.#calls.read(fd, this.#line.fill(0), slotAt(slot)) < 0) return;
         // Another daemon may have left its own there since.
@@ -324,7 +326,8 @@ export class GraceMarks {
       }, { isAlone: true });
       if (isCopied) break;
     }
-    return isCopied;
+    // On NFS a ledger that failed was opened again, perhaps with another slot.
+    return isCopied && this.#ledger.slot === own;
   }
 
   /** Returns the other slots that have no journal: no session can go on by their marks. */
@@ -344,7 +347,7 @@ export class GraceMarks {
       const mark = file.marks.isOwn(slot) ? undefined : readMark(head, slot);
       return mark && this.runs.isOver?.(slot, runOf(mark));
     });
-    if (slots.length > 0) this.#wipe(file, head, slots);
+    this.#wipe(file, head, slots, { keepsClaim: true });
   }
 
   /**
@@ -429,11 +432,11 @@ export class GraceMarks {
   /**
    * Wipes the marks of dead daemons in these slots; `head` has them. If other daemons have claims on the
    * file, new owners of the slots may be writing there, so those are kept free meanwhile. Returns false
-   * when a read or write failed.
+   * when a read or write failed. `keepsClaim`: it does not try to have the whole file for that time.
    */
-  #wipe(file: LockFile, head: Uint8Array, slots: readonly number[]): boolean {
+  #wipe(file: LockFile, head: Uint8Array, slots: readonly number[], { keepsClaim = false } = {}): boolean {
     const before = file.claim;
-    const isAlone = before === "EX" || file.move("EX") >= 0;
+    const isAlone = before === "EX" || (!keepsClaim && file.move("EX") >= 0);
     let hasFailed = false;
     const wipe = (slot: number) => {
       if (before !== "EX") {

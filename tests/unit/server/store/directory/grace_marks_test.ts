@@ -1,7 +1,7 @@
 // A daemon that dies with locks of sessions with a grace: nobody gets what conflicts with them before the
 // graces are over.
 // When a daemon leaves grace marks in its lock files, what they say, and when they go.
-import { deepEqual, equal, match, notDeepEqual, ok } from "node:assert/strict";
+import { deepEqual, equal, match, notDeepEqual, ok, throws } from "node:assert/strict";
 import { type Mode, MODES } from "../../../../../client/protocol/modes.ts";
 import { ERRNO } from "../../../../../ffi/errno.ts";
 import { type FileCalls, LOCK_UNLOCK } from "../../../../../ffi/file_calls.ts";
@@ -12,7 +12,12 @@ import {
   RETRY_MS_MAX,
   TIDY_INTERVAL_MS,
 } from "../../../../../server/store/directory/claims.ts";
-import { GraceMarks, hasMarks, MARK_RETRY_MS } from "../../../../../server/store/directory/grace_marks.ts";
+import {
+  GraceMarks,
+  hasMarks,
+  MARK_RETRY_MS,
+  readMark,
+} from "../../../../../server/store/directory/grace_marks.ts";
 import { Ledger } from "../../../../../server/store/directory/ledger.ts";
 import { LockFile } from "../../../../../server/store/directory/lock_files.ts";
 import { HEAD_BYTES, MARK_SLOTS, slotAt, writeLine } from "../../../../../server/store/directory/record.ts";
@@ -534,6 +539,26 @@ Deno.test("[I-12] GraceMarks finds the mark of a dead daemon in a slot that was 
   writeLine(head, slotAt(3), { letter: "G", number: GRACE_MS * 2 ** 32, mode: "EX", origin: "d" });
   equal(marks.strongest(file, head)?.mode, "EX");
   ok(marks.keepOut(file, head, wanted, 0));
+  bench.libc.close(file.fd);
+});
+
+Deno.test("[I-12] GraceMarks moves no mark to where it would not count, and writes to no slot unchecked", () => {
+  using bench = new StoreBench();
+  const path = bench.path("x.lck");
+  const file = new LockFile(bench.libc, "x", path, bench.libc.open(path, "create-new"), true, 0);
+  // The ledger is opened again during the move.
+  const ledger = { slot: 3, whileFree: (_: number, work: () => void) => (ledger.slot = 5, work()) };
+  const marks = new GraceMarks(bench.libc, { now: () => 0, wallMs: () => 0 }, ledger);
+  marks.runs = { run: 2, isOver: (slot) => slot === 0 };
+  const head = new Uint8Array(HEAD_BYTES);
+  for (const slot of [3, 5]) {
+    writeLine(head, slotAt(slot), { letter: "G", number: GRACE_MS * 2 ** 32, mode: "PR", origin: "d" });
+  }
+  bench.libc.write(file.fd, head, 0);
+  file.move("CR");
+  throws(() => marks.take(file, head, 1, { mode: "CR", graceMs: 1 }), /mark of a lock that is not over/);
+  bench.libc.read(file.fd, head, 0);
+  deepEqual([0, 1, 5].map((slot) => readMark(head, slot)?.mode), [undefined, "PR", "PR"]);
   bench.libc.close(file.fd);
 });
 

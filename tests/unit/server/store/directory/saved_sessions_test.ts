@@ -418,6 +418,24 @@ onEach("[I-18] readers at two daemons go on though all slots of their file have 
   }
 });
 
+Deno.test("readers at other daemons are let in while old marks are wiped from a file that is held", () => {
+  using bench = new StoreBench();
+  const [one, next, reader] = [1, 2, 3].map(() => bench.daemon(SAVES.local)) as Trio;
+  one.grant(1, "PR", GRACED);
+  one.kill();
+  next.adopt("g");
+  const write = next.calls.write.bind(next.calls);
+  next.calls.write = (fd, from, offset) => {
+    if (offset === slotAt(0)) reader.acquire(1, "PR");
+    return write(fd, from, offset);
+  };
+  for (let look = 0; look < 3; look++) {
+    bench.nowMs += FORMER_MARKS_INTERVAL_MS;
+    bench.pass(2);
+  }
+  equal(reader.answer(1)?.type, "granted");
+});
+
 /** Deletes what stays of old journals, as a start does after a week. */
 function forgetEnded(bench: StoreBench): void {
   const folder = bench.path(`${PRIVATE_DIRECTORY}/ended`);
