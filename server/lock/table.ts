@@ -191,10 +191,10 @@ export class LockTable {
   }
 
   /**
-   * Ends a session with all its locks and waits. Emits no effect for the session itself. `isKept`: its locks
-   * can still go on from a journal, so watchers are told of no loss.
+   * Ends a session with all its locks and waits. Emits no effect for the session itself. `mayResume`: its
+   * locks can still go on from a journal, so watchers are told of no loss.
    */
-  endSession(id: SessionId, now: number, { isKept = false } = {}): void {
+  endSession(id: SessionId, now: number, { mayResume = false } = {}): void {
     const session = this.sessions.get(id);
     if (!session) return;
     this.sessions.delete(id);
@@ -202,7 +202,7 @@ export class LockTable {
     const touched = resourcesOfAll(requests);
     for (const request of requests) {
       if (request.state !== "held") this.#answers.gaveUp(request, "session");
-      else if (!isKept) this.#answers.happened("lost", request, "session");
+      else if (!mayResume) this.#answers.happened("lost", request, "session");
       if (request.conversion) this.#endConversion(request.conversion);
       this.#end(request, "died");
     }

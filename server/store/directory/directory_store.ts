@@ -361,7 +361,7 @@ export class DirectoryStore extends LockTable implements Store {
         // Whoever has set a value has not died, and may still release it.
         for (const { place } of session.requests.values()) place.valueOpen = false;
         this.#saved?.end(id);
-        super.endSession(id, now, { isKept: true });
+        super.endSession(id, now, { mayResume: true });
         done(this.#report?.(isContinued) ?? isContinued);
         return false;
       }

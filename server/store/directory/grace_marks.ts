@@ -330,14 +330,14 @@ export class GraceMarks {
     return isCopied && this.#ledger.slot === own;
   }
 
-  /** Returns the other slots that have no journal: no session can go on by their marks. */
+  /** Returns the other slots that have no journal: no session needs their marks. Throws a LockFileError. */
   #spareSlots(): number[] {
     try {
       const needed = this.runs.slotsOfJournals?.();
       return ALL_SLOTS.filter((slot) => slot !== this.#ledger.slot && !needed?.has(slot));
     } catch (error) {
       if (!isOfSystem(error)) throw error;
-      return [];
+      throw new LockFileError(`Cannot list the journals: ${error.message}`);
     }
   }
 
