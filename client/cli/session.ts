@@ -158,7 +158,7 @@ export function readServers(words: Words): Servers {
   const caFile = path("ca-file", "DISTRILOCK_CA_FILE");
   const addresses = readAddresses(server ?? settings.DISTRILOCK_SERVER ?? SERVER_DEFAULT);
   const accessKey = accessKeyFile === undefined ? () => undefined : reader(readAccessKey, accessKeyFile);
-  const ca = caFile === undefined ? undefined : reader((path) => readText("the CA file", path), caFile);
+  const ca = caFile === undefined ? undefined : reader(readCertificates, caFile);
   return {
     addresses,
     accessKey,
@@ -229,6 +229,12 @@ function readText(what: string, path: string): string {
     const remedy = "Name one of your own in ~/.config/distrilock/client.env";
     throw new LockError({ code: "DENIED", message: `${told}. ${remedy}`, cause: error });
   }
+}
+
+function readCertificates(path: string): string {
+  const text = readText("the CA file", path);
+  if (/-----BEGIN [A-Z0-9 ]*CERTIFICATE-----/.test(text)) return text;
+  throw new UsageError(`Cannot use the CA file ${path}: it has no certificate, want one in PEM`);
 }
 
 function readAccessKey(path: string): string {

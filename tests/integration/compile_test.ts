@@ -2,7 +2,7 @@
 // other runtime, no home and no network.
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
-import { BareHost, compileProgram, compileWords } from "../support/compiled_program.ts";
+import { BareHost, canFetchDenort, compileProgram, compileWords } from "../support/compiled_program.ts";
 import { temporaryDirectory } from "../support/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../support/etcd_cluster.ts";
 import { NEVER_MS } from "../support/eventually.ts";
@@ -71,6 +71,7 @@ Deno.test("the compiled program is daemon and client in one file", async (test) 
     const { code, output, errors } = await host.run(program, ["lock", "job", "--", "sh", "-c", script], env);
     equal(code, 7, errors);
     match(output, /^job EX [1-9]\d*\n$/);
+    equal(daemon.log.includes('"daemon.old_runtime"'), !await canFetchDenort(), daemon.log);
   });
 
   await test.step("its web page comes with all that it is made of, and its metrics", async () => {

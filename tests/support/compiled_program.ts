@@ -57,7 +57,7 @@ async function compile(deno: string, args: readonly string[], env: Record<string
 }
 
 /** Whether compiled programs begin with the current release of the runtime. */
-async function canFetchDenort(): Promise<boolean> {
+export async function canFetchDenort(): Promise<boolean> {
   if (Deno.env.has("DENORT_BIN")) return true;
   const url = `${SITE}/v${Deno.version.deno}/denort-${Deno.build.target}.zip`;
   try {
@@ -124,6 +124,8 @@ export class BareHost {
     return {
       server: `distrilock://${tcp}`,
       page: `http://${http}/`,
+      /** What it has logged until it was ready. */
+      log,
       async [Symbol.asyncDispose]() {
         child.kill("SIGTERM");
         const { code } = await child.status;

@@ -190,9 +190,7 @@ export class GraceMarks {
     marks.mode = union(MODE_BIT[marks.mode] | MODE_BIT[mode]);
     marks.graceMs = Math.max(marks.graceMs, graceMs);
     const written = this.#write(file, marks.mode);
-    if (written === LINE_BYTES) return;
-    const fault = written < 0 ? errnoText(-written) : "the disk is full";
-    throw new LockFileError(`Cannot write ${file.path}: ${fault}`);
+    if (written !== LINE_BYTES) throw writeError(file.path, written);
   }
 
   /**
@@ -301,8 +299,9 @@ export class GraceMarks {
   /**
    * Copies the mark in this daemon's slot to another one, where it counts as well, if no journal explains it.
    * Without an empty slot it replaces a mark that says no more, but not that of `run`. False: it cannot.
+   * Throws a LockFileError.
    */
-  #moveAside({ fd, name }: LockFile, head: Uint8Array, run: number): boolean {
+  #moveAside({ fd, name, path }: LockFile, head: Uint8Array, run: number): boolean {
     const own = this.#ledger.slot;
     const mark = readMark(head, own) as Mark;
     if (this.runs.leftOn?.(own, runOf(mark), name)) return false;
@@ -313,7 +312,7 @@ export class GraceMarks {
       return other && runOf(other) !== run && covers(mark.mode, other.mode) &&
         graceOf(other) <= graceOf(mark);
     });
-    let isCopied = false;
+    let written: number | undefined;
     for (const slot of [...empty, ...covered]) {
       // There it would pass for the mark of an ended run that had the same number.
       if (this.runs.isOver?.(slot, runOf(mark))) continue;
@@ -322,12 +321,14 @@ export class GraceMarks {
         // Another daemon may have left its own there since.
         if (readNumber(this.#line, 0, LETTER) !== readNumber(head, slotAt(slot), LETTER)) return;
         writeLine(this.#line, 0, { letter: LETTER, ...mark, origin: "d" });
-        isCopied = this.#calls.write(fd, this.#line, slotAt(slot)) === LINE_BYTES;
+        written = this.#calls.write(fd, this.#line, slotAt(slot));
       }, { isAlone: true });
-      if (isCopied) break;
+      if (written === LINE_BYTES) break;
     }
+    if (written === undefined) return false;
+    if (written !== LINE_BYTES) throw writeError(path, written);
     // On NFS a ledger that failed was opened again, perhaps with another slot.
-    return isCopied && this.#ledger.slot === own;
+    return this.#ledger.slot === own;
   }
 
   /** Returns the other slots that have no journal: no session needs their marks. Throws a LockFileError. */
@@ -453,6 +454,11 @@ export class GraceMarks {
     if (isAlone && before !== "EX") file.move(before);
     return !hasFailed;
   }
+}
+
+/** `written`: too few bytes, or a negative errno. */
+function writeError(path: string, written: number): LockFileError {
+  return new LockFileError(`Cannot write ${path}: ${written < 0 ? errnoText(-written) : "the disk is full"}`);
 }
 
 /** The content of a mark. */

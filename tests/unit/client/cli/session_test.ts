@@ -7,6 +7,7 @@ import { commandWords } from "../../../support/command.ts";
 import { temporaryDirectory } from "../../../support/daemon.ts";
 
 const WHO = COMMANDS.find(({ name }) => name === "who")!;
+const PEM = "-----BEGIN CERTIFICATE-----";
 
 /** What is read by a user who has that settings file, with these words on the command line. */
 function read(settings: string, ...args: readonly string[]) {
@@ -14,7 +15,7 @@ function read(settings: string, ...args: readonly string[]) {
   Deno.mkdirSync(`${home.path}/.config/distrilock`, { recursive: true });
   Deno.writeTextFileSync(`${home.path}/.config/distrilock/client.env`, settings.replaceAll("~", home.path));
   Deno.writeTextFileSync(`${home.path}/key`, "s3cret\n");
-  Deno.writeTextFileSync(`${home.path}/ca.pem`, "PEM");
+  Deno.writeTextFileSync(`${home.path}/ca.pem`, PEM);
   // Not the real environment: tests in other threads start programs with that.
   const { env } = process;
   process.env = { HOME: home.path };
@@ -37,7 +38,7 @@ Deno.test("readServers takes the servers, who asks and whom to trust from a sett
   deepEqual(read(SETTINGS), {
     addresses: ["distrilocks://locks:13123", "distrilocks://more:13123"],
     accessKey: "s3cret",
-    ca: "PEM",
+    ca: PEM,
   });
 });
 
@@ -53,14 +54,20 @@ Deno.test("readServers reads an access key and an authority from pipes, once", a
   using directory = temporaryDirectory();
   const [key, ca] = ["key", "ca"].map((name) => `${directory.path}/${name}`) as [string, string];
   new Deno.Command("mkfifo", { args: [key, ca] }).outputSync();
-  const script = 'echo s3cret >"$1" && echo PEM >"$2"';
+  const script = `echo s3cret >"$1" && echo ${PEM} >"$2"`;
   const writer = new Deno.Command("sh", { args: ["-c", script, "sh", key, ca] }).spawn();
   const words = ["x", "--server", SERVER_DEFAULT, "--access-key-file", key, "--ca-file", ca];
   const servers = readServers(new Words(words, WHO));
   for (let time = 0; time < 2; time++) {
-    deepEqual([servers.accessKey(), servers.ca?.()], ["s3cret", "PEM\n"]);
+    deepEqual([servers.accessKey(), servers.ca?.()], ["s3cret", `${PEM}\n`]);
   }
   await writer.status;
+});
+
+Deno.test("readServers refuses a CA file without a certificate", () => {
+  for (const path of ["~/key", "/dev/null"]) {
+    throws(() => read(`DISTRILOCK_CA_FILE=${path}`), /the CA file \S+: it has no certificate/);
+  }
 });
 
 Deno.test("readServers says which line of a settings file it does not know, and not what is in it", () => {

@@ -18,6 +18,7 @@ import {
   MARK_RETRY_MS,
   readMark,
 } from "../../../../../server/store/directory/grace_marks.ts";
+import { slotsOfJournals } from "../../../../../server/store/directory/journal.ts";
 import { Ledger } from "../../../../../server/store/directory/ledger.ts";
 import { LockFile } from "../../../../../server/store/directory/lock_files.ts";
 import { HEAD_BYTES, MARK_SLOTS, slotAt, writeLine } from "../../../../../server/store/directory/record.ts";
@@ -560,6 +561,22 @@ Deno.test("[I-12] GraceMarks moves no mark to where it would not count, and writ
   bench.libc.read(file.fd, head, 0);
   deepEqual([0, 1, 5].map((slot) => readMark(head, slot)?.mode), [undefined, "PR", "PR"]);
   bench.libc.close(file.fd);
+});
+
+Deno.test("GraceMarks says which call failed when it cannot move a mark", () => {
+  using bench = new StoreBench();
+  const path = bench.path("x.lck");
+  // Without a descriptor: nothing is read, and no write succeeds.
+  const calls = { read: () => 0, write: () => -ERRNO.EIO } as unknown as FileCalls;
+  const file = new LockFile(calls, "x", path, -1, true, 0);
+  const ledger = { slot: 3, whileFree: (_: number, work: () => void) => work() };
+  const marks = new GraceMarks(calls, { now: () => 0, wallMs: () => 0 }, ledger);
+  const head = new Uint8Array(HEAD_BYTES);
+  writeLine(head, slotAt(3), { letter: "G", number: GRACE_MS * 2 ** 32, mode: "PR", origin: "d" });
+  const take = () => marks.take(file, head, 1, { mode: "CR", graceMs: 1 });
+  throws(take, /Cannot write .*EIO/);
+  marks.runs = { run: 2, slotsOfJournals: () => slotsOfJournals(bench.path("gone")) };
+  throws(take, /Cannot list the journals: No such file/);
 });
 
 Deno.test("a damaged mark is none", () => {
