@@ -111,6 +111,7 @@ _CLASSES = {
     "TIMEOUT": LockTimeout, "BUSY": LockBusy, "DONE": LockDone, "NOT_HELD": LockLost, "DENIED": LockDenied,
     "UNAUTHENTICATED": LockDenied, "SESSION_GONE": ServerGone, "UNREACHABLE": ServerGone,
 }
+_SESSION_UNKNOWN = "Cannot resume the session: this daemon does not know it"
 # What will be so again, however often it is tried.
 _LASTING = {
     "UNSUPPORTED", "UNAUTHENTICATED", "DENIED", "BAD_REQUEST",
@@ -832,6 +833,9 @@ class _Session:
         self.callbacks: List[threading.Thread] = []  # to be started
         self._client = client
         self._address = client._servers[0]
+        self._asked: Set[SplitResult] = set()  # servers that may have taken the session, unheard
+        self._may_have: Set[SplitResult] = set()  # those of them that are waited for in this outage
+        self._is_gone_at_home = False
         self._locks: Dict[int, Lock] = {}
         self._requests: Dict[int, _Request] = {}
         self._last_id = 0
@@ -1122,6 +1126,9 @@ class _Session:
             self.put(_Request("release", {"lock": self._lost.popleft()[1]}))
         times += [at for at, _ in self._lost]
         if self._socket is not None:
+            if now >= self._ping_at and not any(one.op == "ping" for one in self._requests.values()):
+                # A server that was not asked, since this program stood still, has a beat for its answer.
+                self._heard = max(self._heard, now - (SILENT_BEATS_MAX - 1) * self._beat)
             silent_at = self._heard + SILENT_BEATS_MAX * self._beat
             if now >= silent_at:
                 raise ConnectionResetError("nothing was heard of the server")
@@ -1214,9 +1221,7 @@ class _Session:
         if isinstance(error, LockError) or not isinstance(self.failures.get(address), LockError):
             self.failures[address] = error
         if self.hello:
-            # Any daemon of a cluster can go on with the session, and of a directory when this one has ended.
-            is_known = address == self._address or (self.hello["guarantee"] == "quorum" and is_recorded)
-            return getattr(error, "code", "") == "SESSION_GONE" and is_known
+            return self._is_gone(address, error, is_recorded)
         # A client that was accepted before goes on: its access key may be in renewal, or a proxy answers for the
         # server. Only that itself can say that it is unsupported; what `_dial` found has a cause.
         is_new = self._client._passing != (Exception,)
@@ -1225,6 +1230,24 @@ class _Session:
         codes = [getattr(one, "code", type(one)) for one in failures]
         is_everywhere = len(codes) == len(set(self._client._servers))
         return not isinstance(error, self._client._passing) or (is_everywhere and lasting.issuperset(codes))
+
+    def _is_gone(self, address: SplitResult, error: Exception, is_recorded: bool) -> bool:
+        """Tells whether the failure of a resume ends the session [P-15]."""
+        code = getattr(error, "code", "")
+        if code == "STORE_UNAVAILABLE":
+            self._may_have.add(address)
+        if code != "SESSION_GONE":
+            return False
+        self._asked.discard(address)
+        self._may_have.discard(address)
+        if self.hello["guarantee"] == "quorum":
+            return address == self._address or is_recorded
+        if address != self._address:
+            return False
+        # Another daemon of the directory may have taken it. But it may also have been kicked before a restart:
+        # from now on, silence is no reason to wait.
+        may_have, self._may_have, self._is_gone_at_home = self._may_have, set(), True
+        return not (may_have and str(error).startswith(_SESSION_UNKNOWN))
 
     def _greet(self, attempt: _Attempt, fields: Message) -> None:
         """Says hello over a new connection, and takes the answer."""
@@ -1235,6 +1258,10 @@ class _Session:
         self._last_id += 1
         hello = _Request("hello", {"version": 1, **_fields(access_key=attempt.key), **fields})
         hello.id, sent, data = self._last_id, _now(), b""
+        if self.hello:
+            self._asked.add(attempt.address)
+            if not self._is_gone_at_home:
+                self._may_have.add(attempt.address)
         connection.sendall(hello.frame())
         while b"\n" not in data:
             try:
@@ -1263,6 +1290,8 @@ class _Session:
         self._socket, self._address = connection, attempt.address
         self._opened = self._heard = _now()
         self.failures.clear()
+        self._asked.discard(attempt.address)
+        self._may_have, self._is_gone_at_home = set(self._asked), False
         self._go_on(answer, sent)
         if not self.hello:
             self.hello = answer

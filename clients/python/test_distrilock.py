@@ -928,6 +928,7 @@ class FakeServer:
         self.hello = hello
         self.heard: "queue.SimpleQueue[str]" = queue.SimpleQueue()
         self.is_silent = False
+        self.refusal = "Cannot do that: test"
         self.answers: Dict[str, Dict[str, Any]] = {}  # by operation, in place of the usual ones
         # Called before an operation is answered. May return the code of a refusal.
         self.before: Dict[str, Callable[[], Optional[str]]] = {}
@@ -956,7 +957,7 @@ class FakeServer:
                 answer = {"id": request["id"], "ok": True, **answers.get(request["op"], {})}
                 code = self.before.get(request["op"], lambda: None)()
                 if code is not None:
-                    error = {"code": code, "message": "Cannot do that: test"}
+                    error = {"code": code, "message": self.refusal}
                     answer = {"id": request["id"], "ok": False, "error": error}
                 if not self.is_silent:
                     connection.sendall(json.dumps(answer).encode() + b"\n")
@@ -1552,6 +1553,34 @@ class SeveralDaemonsTest(unittest.TestCase):
             with distrilock.connect([one.url, two.url]) as client:
                 client.acquire("a")
         self.assertEqual(resumed, [{"session": "s", "secret": "x"}])
+
+    def test_daemon_whose_answer_to_a_resume_was_lost_is_asked_once_more(self) -> None:
+        hello = {"grace": 60_000, "secret": "x"}
+        resumed = {**hello, "locks": [{"lock": 2, "mode": "EX", "token": 7}]}
+        with FakeServer(hello) as one, FakeServer(resumed) as two, contextlib.ExitStack() as later:
+
+            def restart_both() -> None:
+                two.is_silent = True
+                two.listener.close()
+                one.thread.join()
+                home, _ = (later.enter_context(FakeServer(resumed, int(old.url.split(":")[2]))) for old in (one, two))
+                home.before["hello"] = lambda: "SESSION_GONE"
+                home.refusal = "Cannot resume the session: this daemon does not know it"
+                two.connection.shutdown(socket.SHUT_RDWR)
+
+            two.before["hello"] = restart_both
+            with distrilock.connect([one.url, two.url]) as client:
+                lock = client.acquire("a")
+                one.hang_up()
+                client.who("a")
+                lock.check()
+
+    def test_client_that_stood_still_within_its_grace_keeps_its_connection(self) -> None:
+        really = distrilock._now
+        with FakeServer({"grace": 90_000, "secret": "x"}) as server, distrilock.connect(server.url) as client:
+            client.acquire("a")
+            with mock.patch("distrilock._now", lambda: really() + 40):
+                self.assertEqual([server.heard.get(timeout=PATIENCE) for _ in range(3)], ["hello", "acquire", "ping"])
 
     def test_lock_is_converted_again_when_the_cluster_has_not_heard_of_it(self) -> None:
         hello = {"guarantee": "quorum", "grace": 60_000, "secret": "x"}
