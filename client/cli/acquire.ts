@@ -13,7 +13,7 @@ import { abortingWith, onAbort } from "../abort.ts";
 import { dialer } from "../address.ts";
 import type { Client } from "../client.ts";
 import { RUNTIME_CLOCK } from "../clock.ts";
-import { Connection, type ConnectionListener, Requests } from "../connection.ts";
+import { Connection, type ConnectionListener, isSettledFirst, Requests } from "../connection.ts";
 import { ConnectionError, LockError, LockLostError } from "../errors.ts";
 import { backoffMs, LASTING_CODES, NEXT_MS, pause, refusal, ROUND_MS_MIN } from "../failover.ts";
 import type { Lock } from "../lock.ts";
@@ -91,8 +91,16 @@ async function take(
   }
   const times = { ...plan.times, ttlMs: Math.min(ttlMs, UNCLAIMED_MS) };
   const lock = await acquireLock(client, { ...plan, times }, how);
-  await lock.renew(ttlMs);
-  return lock;
+  const renewed = lock.renew(ttlMs);
+  // When it is given up, it fails with the client's end.
+  renewed.catch(() => {});
+  const silence = AbortSignal.timeout(how.servers.connectTimeoutMs ?? REACH_MS);
+  if (await isSettledFirst(renewed, how.signal, silence)) return await renewed.then(() => lock);
+  how.signal.throwIfAborted();
+  throw new ConnectionError(
+    `Cannot keep ${lock.names.join(" ")}: no daemon answers; it is free after --ttl at the latest`,
+    { code: "UNREACHABLE" },
+  );
 }
 
 /** Formats the key and the lock as variables, for shells, systemd and CI systems alike. */

@@ -14,6 +14,7 @@ import { Buffer, isUtf8 } from "node:buffer";
 import { type ChildProcess, spawn } from "node:child_process";
 import { closeSync, existsSync, openSync, readdirSync, readFileSync, readSync, statSync } from "node:fs";
 import { constants } from "node:os";
+import { setTimeout as delay } from "node:timers/promises";
 import { isatty } from "node:tty";
 import { RUNTIME_CLOCK } from "../clock.ts";
 import { EXIT_CODES, UsageError } from "./command.ts";
@@ -31,6 +32,11 @@ export interface ChildOptions {
   readonly ignored: readonly NodeJS.Signals[];
 }
 
+/** How often the steps of a command that has ended are checked, in milliseconds. */
+const STEPS_MS = 50;
+/** After this time a wait is reported to people, in milliseconds. */
+export const PATIENCE_MS = 2_000;
+
 /** A running command. */
 export class Child {
   /** Undefined when it could not be started. */
@@ -40,11 +46,17 @@ export class Child {
   readonly #probe = new SignalProbe(this.#hasOwnSession);
   /** Signals for which it is not known yet whether the command received them, too. */
   readonly #undecided = new Set<NodeJS.Signals>();
+  /** The other signals that this process received, and whether the last of each ended the probe, too. */
+  readonly #received = new Map<NodeJS.Signals, boolean>();
   #hasEnded = false;
+  #endedBy: NodeJS.Signals | undefined;
   /** The family at the last search, with the start of each: it includes orphans that have lost the mark. */
   #known = new Map<number, number>();
 
-  /** Resolves to the exit code when the command has ended or could not be started. Never rejects. */
+  /**
+   * Resolves to the exit code when the command has ended or could not be started. If a signal for this
+   * process ended it, its steps have ended, too. Never rejects.
+   */
   readonly ended: Promise<number>;
 
   /** Starts a command with the parent's input, output and environment. */
@@ -55,14 +67,16 @@ export class Child {
     const [program, ...args] = needsShell ? ignoring(ignored, command) : command;
     this.#mark = mark;
     this.ended = new Promise((resolve) => {
-      const end = (exitCode: number) => {
+      const end = async (exitCode: number) => {
         this.#hasEnded = true;
+        this.#endedBy = WATCHED_SIGNALS.find((signal) => exitCodeOfSignal(signal) === exitCode);
+        if (this.#endedBy) await this.#awaitSteps(this.#endedBy);
         this.#probe.stop();
         resolve(exitCode);
       };
       const fail = (error: NodeJS.ErrnoException) => {
         tell(`Cannot run ${command[0]}: ${directoryFault() ?? startFault(command[0], error)}`);
-        end(error.code === "ENOENT" ? EXIT_CODES.notFound : EXIT_CODES.notExecutable);
+        void end(error.code === "ENOENT" ? EXIT_CODES.notFound : EXIT_CODES.notExecutable);
       };
       try {
         this.#process = spawn(program, args, {
@@ -99,9 +113,47 @@ export class Child {
   async forward(signal: NodeJS.Signals): Promise<void> {
     if (this.#undecided.has(signal)) return;
     this.#undecided.add(signal);
-    const isThere = await this.#probe.hasSpread(signal);
+    this.#received.set(signal, await this.#probe.hasSpread(signal));
     this.#undecided.delete(signal);
-    if (!isThere && !this.#hasEnded) send(this.#process?.pid, signal);
+    this.#pass(signal, this.#hasEnded ? this.#steps() : [this.pid]);
+  }
+
+  #pass(signal: NodeJS.Signals, pids: readonly (number | undefined)[]): void {
+    for (const pid of pids) {
+      // One that makes a group of its own, as timeout(1) does, is out of the terminal's reach.
+      const isLikeProbe = this.#hasOwnSession || readProcess(`${pid}`)?.group === readProcess("self")?.group;
+      if (!(isLikeProbe && this.#received.get(signal))) send(pid, signal);
+    }
+  }
+
+  /** A shell dies of a signal at once, while the step that it runs goes on, or cleans up. */
+  async #awaitSteps(signal: NodeJS.Signals): Promise<void> {
+    let steps = this.#steps();
+    if (this.#received.has(signal)) this.#pass(signal, steps);
+    // The end of the command may be reported before a signal that both received.
+    else if (steps.length > 0) await delay(SPREAD_MS);
+    if (!this.#received.has(signal) && !this.#undecided.has(signal)) return;
+    const tellWait = () => tell(`the command has ended, waiting for its processes ${steps.join(" ")}`);
+    const patience = setTimeout(tellWait, PATIENCE_MS);
+    while (steps.length > 0) {
+      await delay(STEPS_MS);
+      if (readProcess(`${steps[0]}`)?.isZombie !== false) steps = this.#steps();
+    }
+    clearTimeout(patience);
+  }
+
+  /**
+   * Returns what a command that a signal ended has left in its session, except for what runs in the
+   * background: `&` in a script ignores INT and QUIT, nohup(1) ignores HUP.
+   */
+  #steps(): readonly number[] {
+    const signal = this.#endedBy;
+    if (signal === undefined) return [];
+    const session = this.session ?? readProcess("self")?.session;
+    return this.family.filter((pid) =>
+      readProcess(`${pid}`)?.session === session &&
+      (signal === "SIGTERM" || !ignoredSignals(`${pid}`).includes(signal))
+    );
   }
 
   /** Sends a signal to the command and all that it started. */
@@ -161,9 +213,14 @@ function directoryFault(): string | undefined {
 }
 
 /** Returns `PATH`; undefined when this process got none, and Deno has made one for its own `node`. */
-export function searchPath(): string | undefined {
+function searchPath(): string | undefined {
   const { PATH } = process.env;
   return /^[^:]*\/node_compat_bin$/.test(PATH ?? "") ? undefined : PATH;
+}
+
+/** Returns the `PATH` for the system's tools: that of a service may have only its own programs. */
+export function toolPath(): string {
+  return [searchPath() || [], "/usr/bin:/bin"].flat().join(":");
 }
 
 function startFault(program: string, { code, message }: NodeJS.ErrnoException): string {
@@ -391,7 +448,7 @@ export class SignalWatch {
    * Signals that were ignored when the process started, as under nohup or in the background of a script.
    * `onSignal` is not called for them.
    */
-  readonly ignored: readonly NodeJS.Signals[] = ignoredSignals();
+  readonly ignored: readonly NodeJS.Signals[] = ignoredSignals("self");
 
   /** @param onSignal Called for each signal. */
   constructor(onSignal: (signal: NodeJS.Signals) => void) {
@@ -410,11 +467,11 @@ export class SignalWatch {
   }
 }
 
-/** Returns the signals that this process ignores now, if the system shows them (Linux does). */
-function ignoredSignals(): readonly NodeJS.Signals[] {
+/** Returns the signals that a process ignores now, if the system shows them (Linux does). */
+function ignoredSignals(name: string): readonly NodeJS.Signals[] {
   let status: string;
   try {
-    status = readFileSync("/proc/self/status", "utf8");
+    status = readFileSync(`/proc/${name}/status`, "utf8");
   } catch {
     return [];
   }
@@ -454,7 +511,7 @@ export class SignalProbe {
     const probe = this.#process;
     const isKnown = this.#end?.signal === signal && RUNTIME_CLOCK.now() - this.#end.atMs < EARLY_MS;
     if (!isKnown) {
-      await new Promise((resolve) => setTimeout(resolve, SPREAD_MS));
+      await delay(SPREAD_MS);
       if (probe.exitCode === null && probe.signalCode === null && probe.pid !== undefined) {
         // Waits for an answer: an earlier signal ends the probe before it can send one.
         await new Promise<void>((resolve) => {
@@ -480,7 +537,7 @@ export class SignalProbe {
     const marks = Object.entries(process.env).filter(([name]) => name.startsWith("DISTRILOCK_IN_"));
     const probe = spawn("/bin/sh", ["-c", "ulimit -c 0; exec cat"], {
       cwd: "/",
-      env: { PATH: searchPath() ?? "/usr/bin:/bin", ...Object.fromEntries(marks) },
+      env: { PATH: toolPath(), ...Object.fromEntries(marks) },
       stdio: ["pipe", "pipe", "ignore"],
       detached: this.#hasOwnSession,
     });

@@ -23,15 +23,19 @@ import { withoutMargin } from "../lease.ts";
 import type { Lock } from "../lock.ts";
 import { textFault } from "../protocol/text.ts";
 import type { StatusStream } from "../watch.ts";
-import { Child, exitCodeOfSignal, readStartBytes, SignalWatch, withExactBytes } from "./child.ts";
+import {
+  Child,
+  exitCodeOfSignal,
+  PATIENCE_MS,
+  readStartBytes,
+  SignalWatch,
+  withExactBytes,
+} from "./child.ts";
 import { EXIT_CODE_BY_ERROR, EXIT_CODES, UsageError, type Words } from "./command.ts";
 import { fitToGuarantee, type LockPlan, type LockTimes, readLockPlan } from "./lock_options.ts";
 import { allTold, describe, durationText, holderText, tell } from "./output.ts";
 import { inTime, REACH_MS, readServers, type Servers, withClientOf } from "./session.ts";
 import { Supervisor, Watchdog } from "./supervisor.ts";
-
-/** After this time the wait is reported to people, in milliseconds. */
-const PATIENCE_MS = 2_000;
 
 /**
  * How long a job that is due once per period tries to reach a daemon and its store, in milliseconds: nobody
@@ -176,7 +180,7 @@ export class CommandSignals {
    */
   haveEnded(code: number): boolean {
     return ["SIGINT", "SIGTERM", "SIGQUIT"].some((signal) => this.#received.has(signal as NodeJS.Signals)) ||
-      code === exitCodeOfSignal("SIGHUP");
+      (this.#received.has("SIGHUP") && code === exitCodeOfSignal("SIGHUP"));
   }
 
   /** Restores the default effect of the signals. */

@@ -22,7 +22,7 @@ import { readFileSync } from "node:fs";
 import type { Clock } from "../clock.ts";
 import { withoutMargin } from "../lease.ts";
 import type { Lock } from "../lock.ts";
-import { type Child, searchPath, send } from "./child.ts";
+import { type Child, send, toolPath } from "./child.ts";
 import type { LockTimes } from "./lock_options.ts";
 import { tell } from "./output.ts";
 
@@ -218,14 +218,15 @@ const LAST_LOOK_MS = 1_000;
  * the last round in which that process belonged to it. With a signal, the marked processes get that at once.
  *
  * `next` ends with 0 for a line, 1 for the end of the input, and 124 or 137 when none came in time. Its
- * `timeout` sends KILL, since the shell below ignores the rest as this one does.
+ * `timeout` sends KILL, since the shell below ignores the rest. It does not inherit that through `timeout`.
  */
 const SCRIPT = `
 trap '' HUP INT QUIT TERM TSTP USR1 USR2 PIPE
 mark=$1 tidy=$2 group= round=1 family= limit= killat= timed=yes ended= asked=
 next() {
   if [ -z "$limit" ]; then IFS= read -r line; return; fi
-  line=$(timeout -s KILL "$limit" /bin/sh -c 'IFS= read -r line && printf %s "$line"')
+  line=$(timeout -s KILL "$limit" /bin/sh -c 'trap "" HUP INT QUIT TERM USR1 USR2
+    IFS= read -r line && printf %s "$line"')
 } 2>/dev/null
 clock() {
   if read -r up rest </proc/uptime; then now=$((\${up%.*} * 100 + 1\${up#*.} - 100))
@@ -296,6 +297,8 @@ while :; do
       if [ -n "$asked" ] && [ $((killat - now)) -gt ${2 * LAST_LOOK_MS / 10} ]; then look; continue; fi
       finish 'the process that keeps the lock stood still'
       ;;
+    # A signal for all processes of a unit came before the trap.
+    129 | 130 | 131 | 143) continue ;;
     # There is no such program here: what is left is to wait for the end of the input.
     *) limit=; timed=no; continue ;;
   esac
@@ -341,7 +344,7 @@ export class Watchdog {
       // A separate directory and environment: the watchdog keeps no file system busy, and does not have the
       // mark.
       cwd: "/",
-      env: { PATH: searchPath() ?? "/usr/bin:/bin", GUARD: SCRIPT },
+      env: { PATH: toolPath(), GUARD: SCRIPT },
       stdio: ["pipe", "pipe", "inherit"],
       // In a separate session the watchdog does not receive the signals of this process.
       detached: true,

@@ -271,6 +271,24 @@ Deno.test("a command with -n goes on trying when its daemon falls silent after t
     equal((await running).output, "ran\n");
   }));
 
+for (const [end, code] of [["a signal", 143], ["--connect-timeout", 69]] as const) {
+  Deno.test(`acquire whose daemon falls silent after the grant ends by ${end}`, () =>
+    scene(async ({ tcpPort, url }) => {
+      using relay = await Relay.open(tcpPort);
+      relay.deafenAt("renew");
+      const words = ["acquire", "a", "--ttl", "20m", "--connect-timeout", code === 69 ? "3" : "20m"];
+      await using command = startCommand(`distrilock://127.0.0.1:${relay.port}`, words);
+      await using client = await connect(url);
+      await eventually("it is renewed, unheard", async () => {
+        const { held } = await client.who("a");
+        return held.some(({ since, expires = 0 }) => expires > since + 60_000);
+      });
+      relay.desert();
+      if (code === 143) command.kill("SIGTERM");
+      equal((await within("it ends", command.status)).code, code, command.errors);
+    }));
+}
+
 Deno.test("renew and release go on to the next daemon when the first one is silent", () =>
   scene(async ({ tcpPort, url }, keyFile) => {
     using silent = await Relay.open(tcpPort);

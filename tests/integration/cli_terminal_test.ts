@@ -88,6 +88,13 @@ scene("a signal for the job reaches the command once, and one for lock alone too
   doesNotMatch(terminal.screen, /term-2/);
 });
 
+scene("Ctrl-C reaches a command that has made a group of its own", async ({ terminal, client, shows }) => {
+  await terminal.type(line(`exec timeout 600 sh -c 'echo "re""ady"; exec sleep 600'`));
+  await shows(/\nready/);
+  await terminal.type("\x03");
+  await eventually("it is released", async () => !await isHeld(client));
+});
+
 scene("Ctrl-C ends the wait", async ({ terminal, client, shows }) => {
   await using _lock = await client.acquire("job");
   await terminal.type(line("echo no"));

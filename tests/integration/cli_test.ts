@@ -1,7 +1,7 @@
 // The command line as processes, through two daemons on one directory.
 import { deepEqual, doesNotMatch, equal, match, ok } from "node:assert/strict";
 import { userInfo } from "node:os";
-import { allProcesses, familyOf } from "../../client/cli/child.ts";
+import { allProcesses, familyOf, send } from "../../client/cli/child.ts";
 import { type Client, connect } from "../../client/mod.ts";
 import { LINE_BYTES, writeLine } from "../../server/store/directory/record.ts";
 import { type Command, commandWords, runCommand, startCommand } from "../support/command.ts";
@@ -258,25 +258,77 @@ scene("signals go to the command, and its end decides", async ({ a, client, lock
   equal((await client.who("job")).heldCount, 0);
 });
 
+function unitOf(command: Command) {
+  return familyOf(allProcesses() ?? [], ({ pid }) => pid === command.pid);
+}
+
+/** Signals as systemd does: the main process first, then all that is in its control group. */
+function signalUnit(command: Command, signal: NodeJS.Signals): void {
+  for (const { pid } of unitOf(command)) send(pid, signal);
+}
+
 scene("a signal for all processes of a unit reaches the command once", async ({ a, lock }) => {
   const script = `count=0; trap 'count=$((count + 1)); echo "term $count"' TERM; trap 'exit $count' USR1
     echo ready; while :; do sleep 0.02 & wait $!; done`;
   const command = lock(a, "--", "bash", "-c", script);
   await printed(command, "ready");
-  // As systemd does it: the main process first, then all that is in its control group.
-  const unit = familyOf(allProcesses() ?? [], ({ pid }) => pid === command.pid);
-  for (const { pid } of unit) {
-    try {
-      Deno.kill(pid, "SIGTERM");
-    } catch (error) {
-      // One of the short sleeps.
-      if (!(error instanceof Deno.errors.NotFound)) throw error;
-    }
-  }
+  signalUnit(command, "SIGTERM");
   await printed(command, "term 1");
   command.kill("SIGUSR1");
   equal(await codeOf(command), 1);
   equal(command.output, "ready\nterm 1\n");
+});
+
+for (const whom of ["lock alone", "all processes"]) {
+  scene(
+    `[I-13] a signal for ${whom} ends a shell, and its step keeps the lock to clean up`,
+    async (stage) => {
+      const step = "trap 'echo asked; read line; exit' TERM; echo ready; read line";
+      const command = stage.lock(stage.a, "--", "sh", "-c", 'sh -c "$0"; echo next', step);
+      await printed(command, "ready");
+      if (whom === "lock alone") command.kill("SIGTERM");
+      else signalUnit(command, "SIGTERM");
+      await eventually("it says why it waits", () => /waiting for its processes \d+\n/.test(command.errors));
+      equal((await stage.client.who("job")).heldCount, 1);
+      await command.feed("\n");
+      equal(await codeOf(command), 143);
+      equal(command.output, "ready\nasked\n");
+    },
+  );
+}
+
+scene(
+  "a signal that ends a shell leaves what that has put in the background",
+  async ({ a, client, lock }) => {
+    const server = "echo ready; head -n 1 <&3";
+    for (const [start, signal] of [["setsid", "SIGTERM"], ["nohup", "SIGHUP"]] as const) {
+      const command = lock(a, "--", "sh", "-c", `exec 3<&0; ${start} sh -c "$0" & wait`, server);
+      await printed(command, "ready");
+      command.kill(signal);
+      await eventually("it is released", async () => (await client.who("job")).heldCount === 0);
+      await command.feed("alive\n");
+      await printed(command, "alive");
+    }
+  },
+);
+
+for (const trouble of ["after a HUP for all processes", "with a PATH that has no tools"]) {
+  scene(`[I-13] the guard ends the command of a lock that is stopped, ${trouble}`, async ({ a }) => {
+    const script = "trap '' HUP; trap 'echo asked; exit' TERM; echo ready; read line";
+    const environment = trouble.includes("PATH") ? { PATH: "/nowhere" } : {};
+    const words = ["lock", "job", "--grace", "4", "--", "/bin/sh", "-c", script];
+    await using command = startCommand(a.url, words, { environment });
+    await printed(command, "ready");
+    await eventually("the guard waits", () => unitOf(command).some(({ program }) => program === "timeout"));
+    if (trouble.includes("HUP")) signalUnit(command, "SIGHUP");
+    command.kill("SIGSTOP");
+    await printed(command, "asked");
+  });
+}
+
+scene("lead starts a command again that a HUP for it alone has ended", async ({ a }) => {
+  await using command = startCommand(a.url, ["lead", "job", "--", "sh", "-c", "echo ran; exit 129"]);
+  await eventually("it ran twice", () => command.output.startsWith("ran\nran\n"));
 });
 
 scene("a signal ends the wait, and nothing is left of it", async ({ a, client, lock }) => {
