@@ -1,7 +1,7 @@
 /**
  * Calls to etcd over gRPC. One member is used at a time, and the next one when it fails. Leaving a member
  * aborts all calls and streams to it. So a member that hangs is detected by the first call that it does not
- * answer.
+ * answer. While a watch is open, there is always a next call.
  *
  * Sources: etcd API reference (https://etcd.io/docs/v3.5/learning/api/), the codes of gRPC
  * (https://grpc.io/docs/guides/status-codes/).
@@ -83,11 +83,15 @@ export interface ClusterOptions {
 export class GrpcCalls implements EtcdCalls {
   readonly #endpoints: Endpoints;
   readonly #identity: ClusterIdentity;
+  readonly #callMs: number;
+  /** How many calls have begun. */
+  #calls = 0;
 
   /** `onReplaced` is called when the cluster was replaced by another one. */
   constructor(options: ClusterOptions, onReplaced: (fault: EtcdFault) => void = () => {}) {
     assert(options.endpoints.length > 0, "a cluster has a member");
     this.#endpoints = new Endpoints(options);
+    this.#callMs = options.callMs;
     this.#identity = new ClusterIdentity((fault) => {
       // Aborts streams, too: their messages are about another cluster.
       this.#endpoints.cut();
@@ -167,13 +171,15 @@ export class GrpcCalls implements EtcdCalls {
     const endpoint = this.#endpoints.current;
     questions.push({ requestUnion: { case: "createRequest", value } } as WatchRequest);
     const close = this.#stream(endpoint, listener, questions, async (signal) => {
+      const read = () => this.list({ key, end: `${key}\0`, limit: 1 });
+      using _probing = this.#whileQuiet(read);
       for await (const answer of endpoint.watch.watch(questions, { signal })) {
         const { created, canceled, compactRevision, cancelReason, header } = answer;
         const revision = Number(header?.revision ?? 0n);
         this.#identity.check(header);
         // The member may be behind, or the cluster may have been reset: a watch of future changes would then
         // be silent for long. A majority knows.
-        if (created && revision < from - 1) await this.list({ key, end: `${key}\0`, limit: 1 });
+        if (created && revision < from - 1) await read();
         if (canceled && compactRevision > 0n) {
           const message = `etcd has forgotten what was before revision ${compactRevision}`;
           throw new EtcdFault(message, { ambiguous: false, reason: "compacted" });
@@ -225,8 +231,24 @@ export class GrpcCalls implements EtcdCalls {
     this.#endpoints.close();
   }
 
+  /**
+   * Makes a call whenever there was none for a while. A member whose disk hangs still answers pings and
+   * renews leases, but its watches are silent: grants and breaks would not be heard of.
+   */
+  #whileQuiet(call: () => Promise<unknown>): Disposable {
+    let seen = this.#calls;
+    const timer = setInterval(() => {
+      const isQuiet = seen === this.#calls;
+      seen = this.#calls;
+      // A member that fails is left, which the watch reports.
+      if (isQuiet) call().catch(() => {});
+    }, this.#callMs / 2);
+    return { [Symbol.dispose]: () => clearInterval(timer) };
+  }
+
   /** Asks the current member, once. */
   async #call<T>(ask: Ask<T>): Promise<T> {
+    this.#calls++;
     this.#identity.check();
     return await this.#endpoints.askCurrent(ask);
   }
@@ -620,8 +642,10 @@ function codeOf(error: unknown): Code | undefined {
 function isStaleLogin(error: unknown): boolean {
   if (error instanceof EtcdFault) return error.reason === "denied";
   const code = codeOf(error);
+  // The maintenance calls of etcd 3.4 give no code.
   return code === Code.Unauthenticated ||
-    (code === Code.InvalidArgument && /auth store is old|user name is empty/.test(String(error)));
+    ((code === Code.InvalidArgument || code === Code.Unknown) &&
+      /invalid auth token|auth store is old|user name is empty/.test(String(error)));
 }
 
 /** Makes the fault for a watch that etcd has ended. */

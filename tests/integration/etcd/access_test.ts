@@ -265,8 +265,11 @@ Deno.test({
     await enableUsers(cluster);
     const calls = login(cluster, "distrilock");
     equal((await calls.transact(WRITE)).succeeded, true);
+    const idle = login(cluster, "distrilock");
+    await idle.isFull();
     // Longer than tokens live.
     await new Promise((resolve) => setTimeout(resolve, 2_500));
+    equal(await idle.isFull().finally(() => idle.close()), false);
     equal((await calls.transact(WRITE)).succeeded, true);
     calls.close();
     const stranger = login(cluster, "other");

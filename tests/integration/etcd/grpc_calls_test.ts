@@ -1,4 +1,6 @@
 import { deepEqual, equal, fail, ok, rejects } from "node:assert/strict";
+import { createServer } from "node:http2";
+import type { AddressInfo } from "node:net";
 import { setImmediate } from "node:timers";
 import { CallLimiter } from "../../../server/store/etcd/background.ts";
 import { absent, type Change, EtcdFault, get, put, remove } from "../../../server/store/etcd/calls.ts";
@@ -53,6 +55,25 @@ Deno.test({
   });
   const outcomes = await Promise.allSettled(puts);
   equal(outcomes.filter(({ status }) => status === "rejected").length, 0);
+});
+
+Deno.test({
+  name: "[I-15] GrpcCalls that only watches leaves a member that answers nothing but pings",
+  ignore: NO_ETCD !== undefined,
+}, async () => {
+  await using cluster = await EtcdCluster.start({ members: 1 });
+  // As one whose disk hangs.
+  const hanging = createServer().on("stream", (stream) => stream.on("error", () => {}));
+  using _closing = { [Symbol.dispose]: () => hanging.close() };
+  await new Promise<void>((resolve) => hanging.listen(0, "127.0.0.1", resolve));
+  const endpoints = [`http://127.0.0.1:${(hanging.address() as AddressInfo).port}`, cluster.urls];
+  using calls = disposable(new GrpcCalls({ endpoints, callMs: 2_000 }));
+  for (const wanted of ["ended", "begun"]) {
+    let heard = "";
+    const listener = { begun: () => heard = "begun", ended: () => heard = "ended", changed() {} };
+    using _watch = calls.watch({ key: "a/", end: "a0" }, listener);
+    await eventually(`the watch has ${wanted}`, () => heard === wanted);
+  }
 });
 
 Deno.test({
