@@ -399,7 +399,7 @@ export class GraceMarks {
       const isStronger = (other: Mode) => MODES.indexOf(other) > MODES.indexOf(mode);
       if (!mark || !isStronger(mark.mode) || marks?.isOver(slot, mark, now)) continue;
       const left = this.#left(slot, mark, name);
-      if (!isStronger(left.mode)) continue;
+      if (!isStronger(left.mode) || left.deadForMs > graceOf(mark)) continue;
       mode = left.mode;
       run = runOf(mark);
       const forMs = (marks?.latestMs(slot, mark, now) ?? Infinity) - now;

@@ -1319,6 +1319,10 @@ for (const how of ["its grace is over before its ttl", "its file is deleted"]) {
     if (how === "its file is deleted") Deno.removeSync(bench.path("x.lck"));
     else bench.pass(GRACE_MS + 1);
     deepEqual(listed(), []);
+    last.store.who("s" as SessionId, 2, "x", bench.nowMs);
+    const free = last.effects.at(-1);
+    ok(free?.type === "described");
+    equal(free.outsideHolder, undefined);
     const token = next.grant(1, "EX", GRACED);
     next.kill();
     last.store.who("s" as SessionId, 2, "x", bench.nowMs);
