@@ -270,7 +270,7 @@ export class HttpLocks {
     if (replay.asked !== digestOf(asked)) {
       throw badRequest("Cannot repeat the request: another one had that Idempotency-Key");
     }
-    replay.living?.session.goOnAs(caller);
+    replay.living?.session.goOnAs(caller, replay.living.request);
     if (replay.living?.releases === 0) return replay.living;
     const message = "Cannot repeat the request: the lock that came of it has ended";
     throw new Refusal({ code: "NOT_HELD", message });
@@ -538,6 +538,7 @@ type Question<C = Command> = C extends Command ? Omit<C, "id"> : never;
 
 interface Asked {
   readonly wanted: AnswerType;
+  access: Access;
   resolve(effect: Effect): void;
   reject(refusal: Refusal): void;
 }
@@ -619,9 +620,18 @@ export class HttpSession implements SessionListener {
     return subject === this.#subject;
   }
 
-  /** Applies the present rights of its caller, which may have another access key by now. */
-  goOnAs(caller: Access): void {
+  /**
+   * Applies the present rights of its caller, which may have another access key by now: to the next commands,
+   * and to one that is `repeated`.
+   */
+  goOnAs(caller: Access, repeated = 0): void {
     if (this.#session) this.#session.access = caller;
+    const asked = this.#asked.get(repeated);
+    if (asked) asked.access = caller;
+  }
+
+  accessOf(request: number): Access | undefined {
+    return this.#asked.get(request)?.access;
   }
 
   /**
@@ -644,7 +654,12 @@ export class HttpSession implements SessionListener {
     const request = ++this.lastRequest;
     if (kind) this.#lastOf.set(kind, request);
     const { promise, resolve, reject } = Promise.withResolvers<R>();
-    this.#asked.set(request, { wanted, resolve: (effect) => resolve(read(effect as EffectOf<T>)), reject });
+    this.#asked.set(request, {
+      wanted,
+      access: this.#session.access,
+      resolve: (effect) => resolve(read(effect as EffectOf<T>)),
+      reject,
+    });
     const answered = () => kind && this.#lastOf.get(kind) === request && this.#lastOf.delete(kind);
     // This also handles a refusal whose client has left.
     promise.then(answered, answered);

@@ -134,6 +134,11 @@ export class HttpRequest {
    */
   async bodyFields(limits: Limits): Promise<Fields> {
     const bytes = this.#body && await inTime(this.#body, limits.helloTimeoutMs);
+    // A reload may have come between the head and the body.
+    const { ended } = this.caller;
+    if (ended !== undefined) {
+      throw new Refusal({ code: "UNAUTHENTICATED", message: `Cannot go on: ${ended}` });
+    }
     if (!bytes?.length) return {};
     const [type = ""] = (this.headers.get("content-type") ?? "").split(";", 1);
     // Types that a page may send without a preflight request (forms, plain text) are refused, so no page of

@@ -291,6 +291,8 @@ async function convert(
   const sinceMs = clock.now();
   const { id, session, request: lock } = await findLock(request, locks, waitMs);
   const wait = restOfWait(waitMs, clock.now() - sinceMs);
+  // Another request of the session may have come since the search.
+  session.goOnAs(request.caller);
   const converted = session.ask("converted", { ...command, lock, wait });
   const conversion = session.lastRequest;
   const withdraw = () => session.cancel(conversion);

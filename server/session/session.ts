@@ -139,6 +139,11 @@ export class Session implements Timed {
     sessions.endCommand();
   }
 
+  /** Returns the rights of an unanswered request: over HTTP each shows an access key. */
+  accessOf(request: number): Access {
+    return this.listener?.accessOf?.(request) ?? this.access;
+  }
+
   /** Lets a drain wait for the answer to a request. */
   owe(request: number): void {
     if (this.owedUntilMs === Infinity) this.owed.add(request);
@@ -148,7 +153,7 @@ export class Session implements Timed {
    * Returns why its rights do not allow a command, or undefined: the row of the operation names the right.
    */
   #denial(command: Command): Denial | undefined {
-    const { access } = this;
+    const access = this.accessOf(command.id);
     const { right }: Row = OPERATIONS[command.op];
     if (right === undefined) return undefined;
     const cannot = `Cannot ${VERBS[command.op] ?? command.op}`;
@@ -729,6 +734,8 @@ export interface SessionListener {
    * short answers.
    */
   answer?(work: () => void): Promise<void>;
+  /** Returns the rights of an unanswered request; absent where all have those of their session. */
+  accessOf?(request: number): Access | undefined;
   /** Handles an effect for the session. */
   hear(effect: Effect | WatchEffect): void;
   /**

@@ -388,7 +388,8 @@ export class Sessions {
 
   #tell(session: Session, effect: Effect): void {
     if ("request" in effect) session.owed.delete(effect.request);
-    const told = redact(mapParties(effect, this.#withGrace), session.access);
+    const access = "request" in effect ? session.accessOf(effect.request) : session.access;
+    const told = redact(mapParties(effect, this.#withGrace), access);
     if (told.type === "yield") return this.watches.yieldTo(told, this.clock.now());
     const isBrief = told.type === "refused" &&
       this.#unsentBytes(session.id) > BRIEF_SHARE * this.#options.limits.outputBytesMax;
@@ -441,15 +442,16 @@ export class Sessions {
     for (const session of [...this.#sessions.values()]) {
       const { listener, id, client, graceMs, transport, access } = session;
       const { subject, ended } = access;
-      if (ended === undefined) continue;
-      if (transport === "http" && access.isReplaced) {
+      if (transport === "http" && (ended === undefined || access.isReplaced)) {
         const { locks, waiting } = this.store.holdingsOf(id);
-        // Each later request about an HTTP lock shows an access key; one that waits has shown the old one.
-        if (locks.length > 0) {
-          for (const target of waiting) this.store.cancel(id, OWN_REQUEST, target, now);
+        // Each later request about an HTTP lock shows an access key; one that waits has shown its own.
+        const over = waiting.filter((request) => session.accessOf(request).ended !== undefined);
+        if (ended === undefined || locks.length > 0 || over.length < waiting.length) {
+          for (const target of over) this.store.cancel(id, OWN_REQUEST, target, now);
           continue;
         }
-      } else if (graceMs > 0 && access.isReplaced) {
+      } else if (ended === undefined) continue;
+      else if (graceMs > 0 && access.isReplaced) {
         if (!listener) continue;
         session.leave(listener);
         listener.hangUp();

@@ -6,6 +6,7 @@ import { type RestAnswer, type RestBody, type RestOptions, RestPeer } from "../s
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
 
 interface Guarded {
+  readonly port: number;
   /** Asks as a subject, or as a stranger. */
   as(subject?: string): (line: string, options?: RestOptions) => Promise<RestAnswer>;
   /** The same, of an answer that does not end. */
@@ -35,6 +36,7 @@ function guarded(name: string, play: (stage: Guarded) => Promise<void>, flags: r
       headers: { ...options.headers, ...headersOf(subject) },
     });
     await play({
+      port: daemon.httpPort,
       as: (subject) => (line, options) => peer.ask(line, optionsOf(subject, options)),
       open: (subject, line, options) => peer.open(line, optionsOf(subject, options)),
       replace: async (rulesOf) => {
@@ -230,3 +232,62 @@ guarded("[P-84] a wait over HTTP ends with its access key, though its subject ha
   deepEqual((await Promise.all(waits)).map(({ body }) => body.code), ["SESSION_GONE", "CANCELLED"]);
   equal((await as("alice+2")(`GET /v1/locks/${lock}`, { key })).status, 200);
 });
+
+for (const last of ["alice", "alice+2"]) {
+  guarded(`[P-84] each wait over HTTP goes with its own access key (renewed by ${last})`, async (stage) => {
+    const { as, replace } = stage;
+    const keys = { ops: RULES.ops, "alice+2": "acquire:a/*" };
+    await replace({ ...keys, alice: "acquire:a/*" });
+    const { body: held } = await as("ops")("POST /v1/locks", { body: { name: "a/1" } });
+    const { body: { lock, key, session } } = await as("alice")("POST /v1/locks", { body: { name: "a/2" } });
+    const body = { name: "a/1", mode: "PR", wait: 60_000, session };
+    const waits = ["alice", "alice+2"].map((who) => as(who)("POST /v1/locks", { body, key }));
+    await eventually("they wait", async () => (await as("ops")("GET /v1/names/a/1")).body.waitingCount === 2);
+    await as(last)(`POST /v1/locks/${lock}/renew`, { key, body: {} });
+    await replace(keys);
+    await as("ops")(`DELETE /v1/locks/${held.lock}`, { key: held.key });
+    deepEqual((await Promise.all(waits)).map(({ status }) => status), [499, 201]);
+  });
+}
+
+guarded(
+  "[P-81] a request over HTTP has its own rights, not those of another in its session",
+  async (stage) => {
+    const { as, replace } = stage;
+    await replace({ ops: RULES.ops, alice: "acquire:a/*", "alice+2": "read,acquire:*" });
+    await as("ops")("POST /v1/locks", { body: { name: "a/1", reason: "secret" } });
+    const { body: { lock, key, session } } = await as("alice")("POST /v1/locks", { body: { name: "a/2" } });
+    const ask = (name: string) => as("alice")("POST /v1/locks", { body: { name, wait: 50, session }, key });
+    for (let round = 0; round < 5; round++) {
+      await Promise.all(Array.from({ length: 30 }, async () => {
+        const [denied, late] = [ask("b/1"), ask("a/1")];
+        await as("alice+2")(`POST /v1/locks/${lock}/renew`, { key, body: {} });
+        equal((await denied).body.code, "DENIED");
+        const { body } = await late;
+        deepEqual([body.code, JSON.stringify(body).includes("secret")], ["TIMEOUT", false]);
+      }));
+    }
+  },
+);
+
+guarded(
+  "[P-84] a request is refused whose access key is taken out before its body has come",
+  async (stage) => {
+    const { as, replace, port } = stage;
+    const { body: { lock, key } } = await as("alice")("POST /v1/locks", {
+      body: { name: "a/1", mode: "NL" },
+    });
+    using connection = await Deno.connect({ hostname: "127.0.0.1", port });
+    const send = (text: string) => connection.write(new TextEncoder().encode(text));
+    await send(
+      `POST /v1/locks/${lock}/convert HTTP/1.1\r\nHost: localhost\r\nDistrilock-Key: ${key}\r\n` +
+        `Authorization: Bearer ${testAccessKey("alice")}\r\n` +
+        "Content-Type: application/json\r\nContent-Length: 13\r\n\r\n{",
+    );
+    // Meanwhile the head is read.
+    for (let time = 0; time < 3; time++) await as("ops")("GET /v1/status");
+    await replace({ "alice+2": RULES.alice });
+    await send('"mode":"EX"}');
+    match(await textUntil("\n", new Response(connection.readable)), /^HTTP\/1.1 401/);
+  },
+);
