@@ -43,6 +43,7 @@ const SYMBOLS = {
   close: { parameters: ["i32"], result: "i32" },
   fcntl: { parameters: ["i32", "i32", "buffer"], result: "i32" },
   pread: { parameters: ["i32", "buffer", "usize", "i64"], result: "i32" },
+  write: { parameters: ["i32", "buffer", "usize"], result: "i32" },
   pwrite: { parameters: ["i32", "buffer", "usize", "i64"], result: "i32" },
   fchown: { parameters: ["i32", "u32", "u32"], result: "i32" },
   fchmod: { parameters: ["i32", "u32"], result: "i32" },
@@ -379,6 +380,19 @@ export class Libc implements FileCalls, PollCalls, Disposable {
   isWritable(fd: number, waitMs: number): boolean {
     // A `struct pollfd`. A failure counts as writable, like a closed pipe: the write reports it.
     return this.#repeated(() => this.#call.poll(Int32Array.of(fd, POLLOUT), 1n, Math.ceil(waitMs))) !== 0;
+  }
+
+  /**
+   * Writes what a terminal takes at once. Returns how many bytes that were, or a negative error number. It is
+   * opened anew: the shell shares the flags of `fd`, and must not get `O_NONBLOCK`.
+   */
+  writeToTerminal(fd: number, from: Uint8Array<ArrayBuffer>): number {
+    this.#setPath(`/proc/self/fd/${fd}`);
+    const own = this.#answer(this.#call.open(this.#path, OPEN_ALWAYS | O_RDWR, 0));
+    if (own < 0) return own;
+    const written = this.#answer(this.#call.write(own, from, BigInt(from.length)));
+    this.close(own);
+    return written === -ERRNO.EAGAIN ? 0 : written;
   }
 
   /** Sends a signal to one process: the runtime allows that only to programs that may run any other. */

@@ -5,6 +5,7 @@
  * @module
  */
 import { writeSync } from "node:fs";
+import { isatty } from "node:tty";
 import type { Clock } from "./clock.ts";
 
 /** The log levels, beginning with the most verbose. */
@@ -118,12 +119,14 @@ const RETRY_MS = 100;
 /** How long a process that ends waits for the reader, in milliseconds. */
 const LAST_LINES_MS = 1_000;
 
-/** The call of the C library that a {@link LineWriter} needs. */
+/** The calls of the C library that a {@link LineWriter} needs. */
 export interface PollCalls {
   /**
    * Returns whether a write to a descriptor would be done or fail at once; waits for that, `waitMs` at most.
    */
   isWritable(fd: number, waitMs: number): boolean;
+  /** Writes what a terminal takes at once. Returns how many bytes, or a negative error number. */
+  writeToTerminal(fd: number, from: Uint8Array<ArrayBuffer>): number;
 }
 
 /**
@@ -135,16 +138,20 @@ export interface PollCalls {
  * Makes one system call per line, so that lines of several processes on one pipe do not mix (up to PIPE_BUF).
  */
 export class LineWriter {
+  /** Why the last write has failed, if it has. */
+  failure: Error | undefined;
   readonly #fd: number;
+  readonly #isTerminal: boolean;
   readonly #calls: PollCalls;
   readonly #clock: Clock;
-  readonly #waiting: Uint8Array[] = [];
+  readonly #waiting: Uint8Array<ArrayBuffer>[] = [];
   #waitingBytes = 0;
   #dropped = 0;
   #retry: ReturnType<typeof setTimeout> | undefined;
 
   constructor(fd: number, calls: PollCalls, clock: Clock) {
     this.#fd = fd;
+    this.#isTerminal = isatty(fd);
     this.#calls = calls;
     this.#clock = clock;
     globalThis.addEventListener("unload", () => this.#flush(clock.now() + LAST_LINES_MS));
@@ -160,18 +167,19 @@ export class LineWriter {
     this.#waiting.push(bytes);
     this.#waitingBytes += bytes.length;
     this.#flush();
-    return true;
+    return this.#waiting.length > 0 || this.failure === undefined;
   }
 
   /** Writes what the reader takes until `untilMs`; by default only what it takes at once. */
   #flush(untilMs = 0): void {
     clearTimeout(this.#retry);
     for (let line = this.#waiting[0]; line; line = this.#waiting[0]) {
-      if (!this.#calls.isWritable(this.#fd, Math.max(0, untilMs - this.#clock.now()))) {
+      const waitMs = Math.max(0, untilMs - this.#clock.now());
+      const written = this.#calls.isWritable(this.#fd, waitMs) ? this.#send(line) : 0;
+      if (written === 0) {
         this.#retry = setTimeout(() => this.#flush(), RETRY_MS);
         return;
       }
-      const written = this.#send(line);
       this.#waitingBytes -= written;
       if (written < line.length) this.#waiting[0] = line.subarray(written);
       else this.#waiting.shift();
@@ -186,13 +194,18 @@ export class LineWriter {
 
   /**
    * Writes the start of a line, and returns how much. If it cannot be written (closed pipe, full disk), the
-   * error cannot be reported, and must not end a daemon that has locks. So the line is dropped on purpose.
+   * error must not end a daemon that has locks. So the line is dropped on purpose.
    */
-  #send(line: Uint8Array): number {
+  #send(line: Uint8Array<ArrayBuffer>): number {
+    this.failure = undefined;
+    // A terminal that is writable may have room for a single byte. That of another user cannot be opened.
+    const taken = this.#isTerminal ? this.#calls.writeToTerminal(this.#fd, line) : -1;
+    if (taken >= 0) return taken;
     try {
       return writeSync(this.#fd, line, 0, Math.min(line.length, PIPE_BYTES));
     } catch (error) {
       if (typeof (error as { code?: unknown }).code !== "string") throw error;
+      this.failure = error as Error;
       return line.length;
     }
   }

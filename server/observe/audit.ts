@@ -176,7 +176,8 @@ function openSink(path: string): AuditSink {
 function outputSink(output: LineWriter): AuditSink {
   const writeSync = (bytes: Uint8Array) => {
     if (output.write(new TextDecoder().decode(bytes))) return bytes.length;
-    throw Object.assign(new Error("the reader of standard output stands still"), { code: "EAGAIN" });
+    throw output.failure ??
+      Object.assign(new Error("the reader of standard output stands still"), { code: "EAGAIN" });
   };
   return { ...NOWHERE, writeSync };
 }

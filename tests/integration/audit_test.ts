@@ -8,8 +8,10 @@ import { createLog, type LogFields } from "../../server/base/log.ts";
 import { readConfig } from "../../server/config/config.ts";
 import { Daemon } from "../../server/daemon.ts";
 import { createApp } from "../../server/http/routes.ts";
+import { startCommand } from "../support/command.ts";
 import { daemonPermissions, startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
-import { eventually } from "../support/eventually.ts";
+import { eventually, within } from "../support/eventually.ts";
+import { hasPython } from "../support/foreign_locker.ts";
 import { connectRaw } from "../support/raw_peer.ts";
 import { writeAccessKeys } from "../support/access_keys.ts";
 
@@ -164,3 +166,31 @@ for (const [what, flags] of [["log", []], ["audit stream", ["--audit-log", "-"]]
     equal((await child.status).code, 0);
   });
 }
+
+/** Starts a daemon whose audit stream is its standard output, which the words `before` it redirect. */
+function startAuditing(directory: string, ...before: string[]) {
+  const flags = "--audit-log - --address 127.0.0.1:0 --http-address off".split(" ");
+  return startCommand("", ["serve", "--directory", directory, ...flags], { before });
+}
+
+Deno.test("a record that standard output does not take is in the log", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = startAuditing(directory.path, "sh", "-c", 'exec "$@" >/dev/full', "sh");
+  await eventually("it says so", () => /"audit\.failed".*ENOSPC.*"daemon\.start"/.test(daemon.errors));
+});
+
+const PYTHON = hasPython();
+if (!PYTHON) console.warn("skipped: a terminal that nobody reads: there is no python3");
+
+Deno.test("a terminal that nobody reads does not stop the daemon", { ignore: !PYTHON }, async () => {
+  using directory = temporaryDirectory();
+  const script = "import os, sys; far, near = os.openpty(); os.set_inheritable(far, True); " +
+    "os.dup2(near, 1); os.execvp(sys.argv[1], sys.argv[1:])";
+  await using daemon = startAuditing(directory.path, "python3", "-c", script);
+  const [, address] = await eventually("it is ready", () => /"tcp":"(.*?)"/.exec(daemon.errors));
+  await using client = await connect(`distrilock://${address}`);
+  for (let count = 0; count < 500; count++) {
+    const broken = client.break("a", { token: 1, reason: "x".repeat(200) });
+    await rejects(within("an answer", broken), { code: "NOT_HELD" });
+  }
+});
