@@ -9,6 +9,7 @@
  *
  * @module
  */
+import { existsSync } from "node:fs";
 import { hostname } from "node:os";
 import { basename, dirname, join, relative, resolve } from "node:path";
 import type { Client } from "../../client/client.ts";
@@ -20,7 +21,7 @@ import type { NameReport, Party } from "../../client/protocol/messages.ts";
 import { lockNameOf, textOf } from "../../client/protocol/names.ts";
 import { openDirectory } from "../embedded.ts";
 import { isBelow, isRelated } from "../lock/paths.ts";
-import { HASHED_NAME, lockNameOf as lockOfFile } from "../store/directory/lock_files.ts";
+import { HASHED_NAME, lockNameOf as lockOfFile, PRIVATE_DIRECTORY } from "../store/directory/lock_files.ts";
 import { parseHolderNote } from "../store/directory/notes.ts";
 
 /** Options of the commands that work with claims. */
@@ -92,9 +93,21 @@ function repositoryAt(words: Words, root: string, { isSubmodule = false } = {}):
   const own = basename(git).startsWith(".") ? basename(dirname(git)) : basename(git, ".git");
   const given = isSubmodule ? undefined : words.text("repository");
   const name = given ?? (isShared ? own || "root" : "repository");
-  const directory = words.text("directory") ??
-    (isRepository ? join(git, "distrilock") : join(root, ".distrilock"));
-  return { root, name, directory: resolve(directory) };
+  return {
+    root,
+    name,
+    // Not before it is used: an agent may run `git init` meanwhile.
+    get directory() {
+      return resolve(words.text("directory") ?? directoryOf(git));
+    },
+  };
+}
+
+/** Returns where the locks of a git directory are. Those that were there before it stay where they are. */
+function directoryOf(git: string): string {
+  const [inside, beside] = [join(git, "distrilock"), join(dirname(git), ".distrilock")];
+  const isOlder = basename(git) === ".git" && !isThere(inside) && existsSync(join(beside, PRIVATE_DIRECTORY));
+  return isOlder || !isThere(git) ? beside : inside;
 }
 
 /** Returns the git directory that all working trees of a repository share (gitrepository-layout(5)). */
@@ -169,7 +182,11 @@ export function lockOfName({ name }: Repository, what: string): string {
 
 /** Lists the locks that may be held without a server, where no daemon knows them all: those with a file. */
 export async function locksWithFiles({ directory }: Repository): Promise<string[]> {
-  const files = isThere(directory) ? [...Deno.readDirSync(directory)] : [];
+  const files = await Array.fromAsync(Deno.readDir(directory)).catch((error) => {
+    // That of another user comes this far only with a server, which then knows them all.
+    if (isMissing(error) || error instanceof Deno.errors.PermissionDenied) return [];
+    throw error;
+  });
   const locks = await Promise.all(
     files.map(({ name }) => HASHED_NAME.test(name) ? lockInFile(join(directory, name)) : lockOfFile(name)),
   );

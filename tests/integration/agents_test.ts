@@ -493,3 +493,28 @@ Deno.test("guard does not take the paths of a submodule for those of the named r
     equal((await runCommand(daemon.url, words, { before: ["env", "-C", repository.path] })).code, code, path);
   }
 });
+
+for (const when of ["before", "after"]) {
+  Deno.test(`agents see each other when one was started without git, and claims ${when} git init`, async () => {
+    using folder = temporaryDirectory();
+    const wish = { paths: ["x"], reason: "work" };
+    await using one = (await Agent.start("first", folder.path)).agent;
+    if (when === "before") match(await one.ask("claim", wish), /is yours/);
+    Deno.mkdirSync(`${folder.path}/.git`);
+    await using other = (await Agent.start("second", folder.path)).agent;
+    if (when === "after") match(await other.ask("claim", wish), /is yours/);
+    match(await (when === "after" ? one : other).ask("claim", wish), /Nothing was claimed/);
+  });
+}
+
+Deno.test("guard with a server needs no access to the claims of the repository", async () => {
+  using repository = newRepository();
+  await using daemon = await startDaemon(`${repository.path}/locks`);
+  const closed = `${repository.path}/.git/distrilock`;
+  Deno.mkdirSync(closed, { mode: 0 });
+  const asUser = Deno.uid() === 0 ? ["setpriv", "--bounding-set=-dac_override,-dac_read_search"] : [];
+  const before = [...asUser, "env", "-C", repository.path];
+  const { output, errors } = await runCommand("", ["guard", "--server", daemon.url, "x"], { before });
+  Deno.removeSync(closed);
+  equal(output, "x is free\n", errors);
+});
