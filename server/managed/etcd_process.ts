@@ -273,7 +273,8 @@ export class MemberDirectory implements Disposable {
     const [pid = 0, start] = new TextDecoder().decode(buffer.subarray(0, length)).split(" ").map(Number);
     const lives = () => {
       const found = this.#describe(pid);
-      return found?.name === PROGRAM && found.start === start;
+      // A wrapper may have run `etcd-3.5`.
+      return found?.name.includes(PROGRAM) && found.start === start;
     };
     if (!lives()) return undefined;
     for (let looks = 0; lives(); looks++) {

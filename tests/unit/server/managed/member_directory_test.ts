@@ -71,7 +71,7 @@ Deno.test("MemberDirectory ends the etcd that its predecessor left", async () =>
   {
     using before = open(place.path, libc);
     equal(await before.endOrphan(), undefined, "there is none yet");
-    left = await startSleeper(place.path, "etcd", (pid) => before.note(pid));
+    left = await startSleeper(place.path, "etcd-3.5", (pid) => before.note(pid));
   }
   using after = open(place.path, libc);
   equal(await after.endOrphan(), left.pid);
