@@ -16,8 +16,12 @@
  * @module
  */
 import type { Transport, TransportEvents } from "../../client/transport/transport.ts";
+import { SYSTEM_CLOCK } from "../base/clock.ts";
 import type { CloseCode, Conversation, Converse, Wire } from "../dialect/conversation.ts";
 import { Connection, type Connections } from "./connections.ts";
+
+/** How long a client is served without a turn of the event loop, in milliseconds. */
+const BUSY_MS_MAX = 25;
 
 /** Connects a client in this process; `events` receives the daemon's frames. */
 export function joinInProcess(
@@ -37,6 +41,8 @@ class InProcessConnection extends Connection implements Wire {
   readonly #events: TransportEvents;
   #asked: string[] = [];
   #written: string[] = [];
+  /** Set from a frame of the client until the next turn of the event loop. */
+  #busy: { readonly sinceMs: number; readonly over: Promise<void> } | undefined;
   #isClosing = false;
   #isEnding = false;
 
@@ -56,7 +62,9 @@ class InProcessConnection extends Connection implements Wire {
   /** Handles a frame of the client. */
   ask(frame: string): void {
     if (this.#isClosing) return;
-    if (this.#asked.length === 0) queueMicrotask(() => this.#connections.turn(() => this.#receive()));
+    if (this.#asked.length === 0) {
+      void this.#pause().then(() => this.#connections.turn(() => this.#receive()));
+    }
     this.#asked.push(frame);
   }
 
@@ -108,6 +116,16 @@ class InProcessConnection extends Connection implements Wire {
     this.#isClosing = true;
     this.#written = [];
     this.#end();
+  }
+
+  /** A loop that awaits only microtasks would keep out all timers, also those that renew its locks. */
+  #pause(): Promise<void> {
+    const nowMs = SYSTEM_CLOCK.now();
+    const { sinceMs, over } = this.#busy ??= {
+      sinceMs: nowMs,
+      over: this.#connections.scheduler.nextLook().then(() => this.#busy = undefined),
+    };
+    return nowMs - sinceMs > BUSY_MS_MAX ? over : Promise.resolve();
   }
 
   #receive(): void {

@@ -235,3 +235,13 @@ Deno.test("[I-1] openDirectory grants nothing that its journal lacks on a dead d
   match(told, /^held: false SESSION_GONE .*neither written nor deleted/);
   equal((await program.status).code, 0);
 });
+
+Deno.test("openDirectory lets timers run during a loop that awaits nothing but locks", async () => {
+  using directory = temporaryDirectory();
+  await using locks = await openDirectory(directory.path);
+  const lock = await locks.acquire("a");
+  setTimeout(() => void lock.release(), 0);
+  for (let tries = 0; await locks.tryAcquire("a") === null; tries++) {
+    ok(tries < 100_000, "the timer never ran");
+  }
+});
