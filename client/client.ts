@@ -317,7 +317,7 @@ function checkCallbacks(listeners: object, body: unknown): void {
 export async function runHolding<T>(
   lock: Lock,
   body: Body<T>,
-  finish: () => Promise<void> = () => Promise.resolve(),
+  finish?: () => Promise<void>,
 ): Promise<Awaited<T>> {
   let result: Awaited<T>;
   try {
@@ -330,7 +330,7 @@ export async function runHolding<T>(
     throw isAborted ? thrownHere(lock.signal.reason) : error;
   }
   try {
-    await finish();
+    await finish?.();
     await lock.release();
   } catch (error) {
     await lock[Symbol.asyncDispose]();

@@ -44,7 +44,8 @@ export class Connection implements TransportEvents {
   readonly #listener: ConnectionListener;
   #transport: Transport | undefined;
   #isOver = false;
-  #error: ConnectionError | undefined;
+  /** Why the connection failed; undefined while it works, and after it was closed here. */
+  error: ConnectionError | undefined;
   #wasHeard = true;
   #silentBeats = 0;
   #stopBeats = () => {};
@@ -67,11 +68,6 @@ export class Connection implements TransportEvents {
       throw error;
     }
     if (this.#isOver) this.#transport.close();
-  }
-
-  /** Why the connection failed; undefined while it works, and after it was closed here. */
-  get error(): ConnectionError | undefined {
-    return this.#error;
   }
 
   /** Whether it has failed because nothing was heard of the server. */
@@ -98,8 +94,12 @@ export class Connection implements TransportEvents {
    */
   watch(clock: Clock, beatMs: number, ask: () => void): void {
     if (this.#isOver) return;
+    // What a worker hears may wait behind the timers of a busy thread.
+    const confirmedMs = this.renewer?.confirmedMs("session");
     this.#stopBeats = clock.after(beatMs, () => {
-      this.#silentBeats = this.#wasHeard ? 0 : this.#silentBeats + 1;
+      this.#silentBeats = this.#wasHeard || confirmedMs !== this.renewer?.confirmedMs("session")
+        ? 0
+        : this.#silentBeats + 1;
       this.#wasHeard = false;
       if (this.#silentBeats === SILENT_BEATS_MAX) {
         return this.#break(`nothing was heard of the server for ${SILENT_BEATS_MAX * beatMs} ms`);
@@ -150,9 +150,9 @@ export class Connection implements TransportEvents {
 
   #break(why: string, more: { readonly code?: ErrorCode; readonly cause?: unknown } = {}): void {
     if (this.#isOver) return;
-    this.#error = new ConnectionError(`${BROKEN}: ${why}`, more);
+    this.error = new ConnectionError(`${BROKEN}: ${why}`, more);
     this.close();
-    this.#listener.onBroken(this, this.#error);
+    this.#listener.onBroken(this, this.error);
   }
 }
 

@@ -196,6 +196,7 @@ export interface Lock extends AsyncDisposable {
    * conversion is refused, times out or is aborted, the old mode is still held. But if the server has not
    * confirmed that in time, or there is no connection, it may still convert the lock: {@link mode} and
    * {@link token} change when it answers. So after a conversion to a weaker mode, count on that one only.
+   * {@link value} is not read again: after NL or CR others may have changed it, so acquire anew to read it.
    *
    * ```ts ignore
    * await lock.convert("EX", { wait: 5_000 });
@@ -204,7 +205,8 @@ export interface Lock extends AsyncDisposable {
    * @throws {LockTimeoutError} when `wait` expired.
    * @throws {LockError} with the code `BUSY`, with `DEADLOCK` (see its `cycle`) when this and another
    *   conversion wait for each other, or with `BAD_REQUEST` for a lock of several names.
-   * @throws {LockLostError} when the lock was lost before.
+   * @throws {LockLostError} when the lock was lost, before or meanwhile. Without a connection that may come
+   *   as late as the end of the grace: {@link signal} tells at once.
    * @throws the reason of `signal`, once the server confirmed that the old mode is held as before, or was
    *   silent for 2 s; 2 s after `wait` at the latest; at once without a connection.
    */
@@ -424,9 +426,11 @@ class SessionLock implements Lock {
     );
     const withdraw = () => requests.withdraw(asked);
     const end = await endOfWait(this.#session, asked, { wait, signal, withdraw });
-    if (end === undefined) return await keepingAlive(this.#session.clock, this.#heeding(asked.answer));
+    if (end === undefined) await keepingAlive(this.#session.clock, this.#heeding(asked.answer));
     // A conversion that succeeded before its cancel arrived stays done.
-    if (end.withdrawn?.[1].status !== "fulfilled") throw end.reason;
+    else if (end.withdrawn?.[1].status !== "fulfilled") throw end.reason;
+    // The answer may be older than a stall of this program.
+    this.signal.throwIfAborted();
   }
 
   async renew(ttl?: number): Promise<void> {
@@ -820,7 +824,7 @@ export class Locks {
 
   /** Calls `run` with each lock. */
   forEach(run: (lock: SessionLock) => void): void {
-    for (const lock of this.#locks.values()) run(lock);
+    this.#locks.forEach(run);
   }
 
   /** Marks all locks as lost with their session. */

@@ -87,9 +87,10 @@ export class Session implements ConnectionListener, LockSession {
   /** Undefined if the server guarantees the locks as long as the session lives. */
   #validity: Lease | undefined;
   /** The server's last refusal to resume the session. */
-  #refusal: LockError | undefined;
-  #isDraining = false;
-  #wasSilent = false;
+  refusal: LockError | undefined;
+  isDraining = false;
+  /** Whether its last connection was given up because the server was silent. */
+  wasSilent = false;
   #end: ConnectionError | undefined;
 
   private constructor(options: SessionOptions) {
@@ -143,15 +144,6 @@ export class Session implements ConnectionListener, LockSession {
     return this.#identity;
   }
 
-  /** Whether its last connection was given up because the server was silent. */
-  get wasSilent(): boolean {
-    return this.#wasSilent;
-  }
-
-  get refusal(): LockError | undefined {
-    return this.#refusal;
-  }
-
   /** What ended the session; undefined while it lives. */
   get end(): ConnectionError | undefined {
     return this.#end;
@@ -164,10 +156,6 @@ export class Session implements ConnectionListener, LockSession {
   /** Whether a hello was sent, and has no answer yet. */
   get isArriving(): boolean {
     return this.#arriving !== undefined;
-  }
-
-  get isDraining(): boolean {
-    return this.#isDraining;
   }
 
   /** Whether nothing is held or waited for; in a cluster, waiting requests may have been granted by now. */
@@ -311,9 +299,9 @@ export class Session implements ConnectionListener, LockSession {
     this.#validity?.look();
     this.locks.forEach((lock) => lock.look());
     this.#connection = undefined;
-    this.#wasSilent = connection.wasSilent;
+    this.wasSilent = connection.wasSilent;
     // A server that speaks another protocol will not change; a draining one has no locks of ours.
-    const isDone = error.code === "UNSUPPORTED" || (this.#isDraining && this.isIdle);
+    const isDone = error.code === "UNSUPPORTED" || (this.isDraining && this.isIdle);
     if (this.#identity === undefined || isDone) this.over(error);
     else {
       // A release that was sent may have been done. Only a break would then be told of.
@@ -357,7 +345,9 @@ export class Session implements ConnectionListener, LockSession {
       this.#helloId = helloId = id;
       await answer;
     } catch (error) {
-      if (error instanceof LockError && !(error instanceof ConnectionError)) this.#refusal = error;
+      if (error instanceof LockError && (error.code === "LIMIT" || !(error instanceof ConnectionError))) {
+        this.refusal = error;
+      }
       if (this.#arriving === connection) this.#arriving = undefined;
       connection.close();
       await connection.ended;
@@ -371,7 +361,7 @@ export class Session implements ConnectionListener, LockSession {
   #welcomed(connection: Connection, hello: HelloAnswer, sentMs: number): void {
     const isNew = this.#hello === undefined;
     this.#arriving = undefined;
-    this.#refusal = undefined;
+    this.refusal = undefined;
     this.#connection?.close();
     this.#connection = connection;
     this.#hello = hello;
@@ -414,7 +404,7 @@ export class Session implements ConnectionListener, LockSession {
       });
     const lifeMs = grace ?? (heartbeatMs ? SILENT_BEATS_MAX * heartbeatMs : undefined);
     this.#lease = begin("session", lifeMs, () => {
-      const why = this.#refusal?.message ?? `nothing was heard of the server for ${lifeMs} ms`;
+      const why = this.refusal?.message ?? `nothing was heard of the server for ${lifeMs} ms`;
       this.#leave(gone(why), why);
     });
     this.#validity = begin("validity", validFor, (cause) => this.locks.forEach((lock) => lock.lapse(cause)));
@@ -454,7 +444,7 @@ export class Session implements ConnectionListener, LockSession {
         this.#watches.get(push.watch)?.listener.tell(push);
         break;
       case "draining":
-        this.#isDraining = true;
+        this.isDraining = true;
         this.#options.events.onDraining(this, push.closesIn);
         break;
       case "closing":

@@ -385,8 +385,10 @@ async function stealLock(client: Client, name: string, waitMs: number, more: Mor
 /** Breaks the other holders of the name of a lock, until `signal` aborts. */
 async function breakOthers(client: Client, lock: Lock, signal: AbortSignal): Promise<void> {
   for (let lookMs = LOOK_MS_MIN; !signal.aborted; lookMs = Math.min(2 * lookMs, LOOK_MS_MAX)) {
-    const { held } = await client.who(lock.name);
+    const { held, outsideHolder } = await client.who(lock.name);
     const others = held.filter(({ session, request }) => session !== lock.session || request !== lock.id);
+    // Its daemon has ended, and it has not come back.
+    if (outsideHolder?.keptUntil !== undefined) others.push(outsideHolder);
     // Tokens of locks in NL are harmless here: a break skips these locks.
     for (const token of new Set(others.map(({ token }) => token))) {
       if (token !== undefined && !signal.aborted) await breakToken(client, lock.name, token);

@@ -227,7 +227,6 @@ function readAcquire(reader: Reader, fields: Draft): Required<Omit<Checked<"acqu
   if (slots !== undefined && !isPlain) throw new FieldFault("slots", "they are for a lock of one name in EX");
   if (take !== undefined) checkCount("take", take, slots ?? 0, "slots");
   if (any !== undefined) checkCount("any", any, tree || slots !== undefined ? 0 : names.length, "names");
-  const { yield: yield_ } = read;
   return {
     id,
     op,
@@ -243,7 +242,7 @@ function readAcquire(reader: Reader, fields: Draft): Required<Omit<Checked<"acqu
     labels,
     ttl,
     maxHold,
-    yield: yield_,
+    yield: read.yield,
     atLeast,
     every,
     overdue,

@@ -560,7 +560,7 @@ class Lock:
         """
         Changes the mode without letting the lock go. When it fails, the old mode is held as before. Only when
         nothing was heard of the server may the change still come: `mode` and `token` follow it. So after a
-        conversion to a weaker mode, count on that one only.
+        conversion to a weaker mode, count on that one only. `values` are not read again.
         """
 
         def done(answer: Message, _sent: float) -> None:
@@ -569,6 +569,8 @@ class Lock:
         self.check()
         wait = None if wait is None else _seconds("wait", wait)
         self._ask("convert", {"lock": self._id, "mode": mode}, wait, done)
+        if self.lost.is_set():  # The answer may be older than a stall of this program.
+            self.check()
 
     def renew(self, ttl: Optional[float] = None) -> None:
         """Renews the lock for `ttl`, by default that of before. The client does so by itself."""

@@ -1582,6 +1582,13 @@ class SeveralDaemonsTest(unittest.TestCase):
             with mock.patch("distrilock._now", lambda: really() + 40):
                 self.assertEqual([server.heard.get(timeout=PATIENCE) for _ in range(3)], ["hello", "acquire", "ping"])
 
+    def test_conversion_that_was_granted_before_a_stall_tells_of_the_loss(self) -> None:
+        really, asleep = distrilock._now, [0.0]
+        with FakeServer({}) as server, mock.patch("distrilock._now", lambda: really() + asleep[0]):
+            server.before["convert"] = lambda: asleep.__setitem__(0, 61.0)
+            with distrilock.connect(server.url) as client:
+                self.assertRaises(distrilock.LockLost, client.acquire("a", mode="PR", ttl=60).convert, "EX")
+
     def test_lock_is_converted_again_when_the_cluster_has_not_heard_of_it(self) -> None:
         hello = {"guarantee": "quorum", "grace": 60_000, "secret": "x"}
         held = {"lock": 2, "mode": "EX", "token": 1}

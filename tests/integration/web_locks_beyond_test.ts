@@ -8,7 +8,7 @@ import {
   WebLock,
   WebLocks,
 } from "../../client/mod.ts";
-import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
+import { startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";
 import { errorOf, hold, type Locks } from "../support/web_locks/lock_case.ts";
 
@@ -139,6 +139,17 @@ Deno.test("WebLocks.request with steal waits for a holder at another daemon, and
   await holder.release();
   equal(await within("the steal", stolen), "mine");
   deepEqual((await near.who("a")).held, []);
+});
+
+Deno.test("WebLocks.request with steal breaks a holder that has not come back after a restart", async () => {
+  using directory = temporaryDirectory();
+  await using first = await startDaemonProcess(directory.path);
+  await using away = await connect(first.url, { grace: 60_000 });
+  await away.acquire("a");
+  first.kill("SIGKILL");
+  await using second = await startDaemon(directory.path);
+  await using thief = await connect(second.url);
+  equal(await new WebLocks(thief).request("a", { steal: true }, () => "mine"), "mine");
 });
 
 Deno.test("WebLocks fits the type that browsers give navigator.locks", async () => {

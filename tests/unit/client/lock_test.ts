@@ -235,6 +235,14 @@ Deno.test("Lock.convert with an aborted signal sends nothing", async () => {
   equal(server.received.length, 0);
 });
 
+Deno.test("Lock.convert that was granted tells of a loss that came before its caller went on", async () => {
+  const { server, lock } = await openLock("a", { mode: "PR" });
+  const converting = lock.convert("EX");
+  server.say({ id: server.take("convert").id, ok: true, lock: lock.id, mode: "EX", token: 999 });
+  server.lose(lock, "expired");
+  await rejects(converting, LockLostError);
+});
+
 Deno.test("Lock.convert tells that the lock was lost", async () => {
   const { server, lock } = await openLock("a", { mode: "PR" });
   const converting = lock.convert("EX");

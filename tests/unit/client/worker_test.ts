@@ -110,6 +110,18 @@ Deno.test("A lock and a session that a worker renews live through a stalled clie
   equal(stage.workerClock.alarms, 0);
 });
 
+Deno.test("A client whose timers run ahead of its worker's messages keeps its connection", async () => {
+  const stage = new Stage();
+  const client = await stage.connect({ grace: 2_000 });
+  const lock = await grantedLock({ client, network: stage.network }, "a");
+  stage.isStalled = true;
+  for (let turn = 0; turn < 50; turn++) {
+    await stage.fly(100);
+    await stage.clock.advance(0);
+  }
+  ok(lock.held);
+});
+
 for (const [ttl, next] of [[1_000, 1_000], [1_000, 2_000], [40_000, 1_000]] as const) {
   Deno.test(`A client that stalls before it hears of a new ttl keeps its lock, for that ttl: ${ttl} to ${next}`, async () => {
     const stage = new Stage();
