@@ -48,6 +48,9 @@ export class Child {
   readonly #undecided = new Set<NodeJS.Signals>();
   /** The other signals that this process received, and whether the last of each ended the probe, too. */
   readonly #received = new Map<NodeJS.Signals, boolean>();
+  /** Those for which the command had a handler: it may have passed them on itself. */
+  readonly #handled = new Set<NodeJS.Signals>();
+  #steps: readonly ProcessRow[] = [];
   #hasEnded = false;
   #endedBy: NodeJS.Signals | undefined;
   /** The family at the last search, with the start of each: it includes orphans that have lost the mark. */
@@ -115,45 +118,62 @@ export class Child {
     this.#undecided.add(signal);
     this.#received.set(signal, await this.#probe.hasSpread(signal));
     this.#undecided.delete(signal);
-    this.#pass(signal, this.#hasEnded ? this.#steps() : [this.pid]);
+    if (this.#hasEnded) return this.#passToSteps(signal);
+    if (this.pid === undefined) return;
+    if (signalsOf(this.pid, "SigCgt").includes(signal)) this.#handled.add(signal);
+    if (this.#hasMissed(this.pid, signal)) send(this.pid, signal);
   }
 
-  #pass(signal: NodeJS.Signals, pids: readonly (number | undefined)[]): void {
-    for (const pid of pids) {
-      // One that makes a group of its own, as timeout(1) does, is out of the terminal's reach.
-      const isLikeProbe = this.#hasOwnSession || readProcess(`${pid}`)?.group === readProcess("self")?.group;
-      if (!(isLikeProbe && this.#received.get(signal))) send(pid, signal);
+  #hasMissed(pid: number, signal: NodeJS.Signals): boolean {
+    // One that makes a group of its own, as timeout(1) does, is out of the terminal's reach.
+    const isLikeProbe = this.#hasOwnSession || readProcess(`${pid}`)?.group === readProcess("self")?.group;
+    return !(isLikeProbe && this.#received.get(signal));
+  }
+
+  #passToSteps(signal: NodeJS.Signals): void {
+    const missed = this.#findSteps().filter(({ pid }) => this.#hasMissed(pid, signal));
+    // No new process escapes a signal to its group.
+    for (const target of new Set(missed.map(({ pid, group }) => this.#hasOwnSession ? -group : pid))) {
+      send(target, signal);
+      send(target, "SIGCONT");
     }
   }
 
   /** A shell dies of a signal at once, while the step that it runs goes on, or cleans up. */
   async #awaitSteps(signal: NodeJS.Signals): Promise<void> {
-    let steps = this.#steps();
-    if (this.#received.has(signal)) this.#pass(signal, steps);
+    if (this.#findSteps().length === 0) return;
     // The end of the command may be reported before a signal that both received.
-    else if (steps.length > 0) await delay(SPREAD_MS);
+    if (!this.#received.has(signal)) await delay(SPREAD_MS);
+    else if (!this.#handled.has(signal)) this.#passToSteps(signal);
     if (!this.#received.has(signal) && !this.#undecided.has(signal)) return;
-    const tellWait = () => tell(`the command has ended, waiting for its processes ${steps.join(" ")}`);
-    const patience = setTimeout(tellWait, PATIENCE_MS);
-    while (steps.length > 0) {
+    const patience = setTimeout(() => {
+      const pids = this.#steps.map(({ pid }) => pid).join(" ");
+      tell(`the command has ended, waiting for its processes ${pids}: further signals go to them`);
+    }, PATIENCE_MS);
+    for (let [step] = this.#steps; step; [step] = this.#steps) {
       await delay(STEPS_MS);
-      if (readProcess(`${steps[0]}`)?.isZombie !== false) steps = this.#steps();
+      const now = readProcess(`${step.pid}`);
+      if (now?.session !== step.session || now.isZombie) this.#findSteps();
     }
     clearTimeout(patience);
   }
 
   /**
-   * Returns what a command that a signal ended has left in its session, except for what runs in the
-   * background: `&` in a script ignores INT and QUIT, nohup(1) ignores HUP.
+   * Finds what a command that a signal ended has left in its session, except for what runs in the background:
+   * `&` in a script ignores INT and QUIT, nohup(1) ignores HUP.
    */
-  #steps(): readonly number[] {
+  #findSteps(): readonly ProcessRow[] {
     const signal = this.#endedBy;
     if (signal === undefined) return [];
-    const session = this.session ?? readProcess("self")?.session;
-    return this.family.filter((pid) =>
-      readProcess(`${pid}`)?.session === session &&
-      (signal === "SIGTERM" || !ignoredSignals(`${pid}`).includes(signal))
-    );
+    const own = this.session ?? readProcess("self")?.session;
+    const isBackground = (pid: number) => {
+      // A step may begin to ignore signals while it cleans up.
+      if (signal === "SIGTERM" || this.#steps.some((step) => step.pid === pid)) return false;
+      const ignored = signalsOf(pid, "SigIgn");
+      return ignored.includes(signal) && (signal !== "SIGINT" || ignored.includes("SIGQUIT"));
+    };
+    const rows = this.family.flatMap((pid) => readProcess(`${pid}`) ?? []);
+    return this.#steps = rows.filter(({ pid, session }) => session === own && !isBackground(pid));
   }
 
   /** Sends a signal to the command and all that it started. */
@@ -448,7 +468,7 @@ export class SignalWatch {
    * Signals that were ignored when the process started, as under nohup or in the background of a script.
    * `onSignal` is not called for them.
    */
-  readonly ignored: readonly NodeJS.Signals[] = ignoredSignals("self");
+  readonly ignored: readonly NodeJS.Signals[] = signalsOf("self", "SigIgn");
 
   /** @param onSignal Called for each signal. */
   constructor(onSignal: (signal: NodeJS.Signals) => void) {
@@ -467,15 +487,16 @@ export class SignalWatch {
   }
 }
 
-/** Returns the signals that a process ignores now, if the system shows them (Linux does). */
-function ignoredSignals(name: string): readonly NodeJS.Signals[] {
+/** Returns the signals that a process ignores or catches now, if the system shows them (Linux does). */
+function signalsOf(pid: number | "self", field: "SigIgn" | "SigCgt"): readonly NodeJS.Signals[] {
   let status: string;
   try {
-    status = readFileSync(`/proc/${name}/status`, "utf8");
+    status = readFileSync(`/proc/${pid}/status`, "utf8");
   } catch {
     return [];
   }
-  const mask = BigInt(`0x${/^SigIgn:\s*([0-9a-f]+)$/m.exec(status)?.[1] ?? "0"}`);
+  const [, digits = "0"] = new RegExp(`^${field}:\\s*([0-9a-f]+)$`, "m").exec(status) ?? [];
+  const mask = BigInt(`0x${digits}`);
   return WATCHED_SIGNALS.filter((signal) => (mask >> BigInt(constants.signals[signal] - 1)) & 1n);
 }
 

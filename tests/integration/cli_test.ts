@@ -288,7 +288,7 @@ for (const whom of ["lock alone", "all processes"]) {
       await printed(command, "ready");
       if (whom === "lock alone") command.kill("SIGTERM");
       else signalUnit(command, "SIGTERM");
-      await eventually("it says why it waits", () => /waiting for its processes \d+\n/.test(command.errors));
+      await eventually("it says why it waits", () => /waiting for its processes \d+:/.test(command.errors));
       equal((await stage.client.who("job")).heldCount, 1);
       await command.feed("\n");
       equal(await codeOf(command), 143);
@@ -311,6 +311,29 @@ scene(
     }
   },
 );
+
+scene("a command with a handler decides what its steps get, until the next signal", async ({ a, lock }) => {
+  // The step is stopped, too.
+  const step = "trap 'echo asked; exit' TERM; echo ready; kill -STOP $$";
+  const script = `trap 'exit 143' TERM; sh -c "$0" & wait`;
+  const command = lock(a, "--", "sh", "-c", script, step);
+  await printed(command, "ready");
+  command.kill("SIGTERM");
+  await eventually("it says why it waits", () => command.errors.includes("waiting for its processes"));
+  equal(command.output, "ready\n");
+  command.kill("SIGTERM");
+  equal(await codeOf(command), 143);
+  equal(command.output, "ready\nasked\n");
+});
+
+scene("[I-13] a step that ignores signals while it cleans up keeps the lock", async ({ a, client, lock }) => {
+  const step = `trap 'trap "" HUP; read line; exit' HUP; echo ready; read line`;
+  const command = lock(a, "--", "sh", "-c", `sh -c 'sh -c "$0"; :' "$0"; :`, step);
+  await printed(command, "ready");
+  command.kill("SIGHUP");
+  await eventually("it says why it waits", () => command.errors.includes("waiting for its processes"));
+  equal((await client.who("job")).heldCount, 1);
+});
 
 for (const trouble of ["after a HUP for all processes", "with a PATH that has no tools"]) {
   scene(`[I-13] the guard ends the command of a lock that is stopped, ${trouble}`, async ({ a }) => {
