@@ -15,6 +15,8 @@
  *
  * @module
  */
+// Not the global ones, which the tests of a program may fake.
+import { clearTimeout, setTimeout } from "node:timers";
 import type { Transport, TransportEvents } from "../../client/transport/transport.ts";
 import { SYSTEM_CLOCK } from "../base/clock.ts";
 import type { CloseCode, Conversation, Converse, Wire } from "../dialect/conversation.ts";
@@ -43,6 +45,7 @@ class InProcessConnection extends Connection implements Wire {
   #written: string[] = [];
   /** Set from a frame of the client until the next turn of the event loop. */
   #busy: { readonly sinceMs: number; readonly over: Promise<void> } | undefined;
+  #timer: ReturnType<typeof setTimeout> | undefined;
   #isClosing = false;
   #isEnding = false;
 
@@ -123,7 +126,7 @@ class InProcessConnection extends Connection implements Wire {
     const nowMs = SYSTEM_CLOCK.now();
     const { sinceMs, over } = this.#busy ??= {
       sinceMs: nowMs,
-      over: this.#connections.scheduler.nextLook().then(() => this.#busy = undefined),
+      over: new Promise((resolve) => this.#timer = setTimeout(resolve, 0)).then(() => this.#busy = undefined),
     };
     return nowMs - sinceMs > BUSY_MS_MAX ? over : Promise.resolve();
   }
@@ -146,6 +149,7 @@ class InProcessConnection extends Connection implements Wire {
   #end(): void {
     if (this.#isEnding) return;
     this.#isEnding = true;
+    clearTimeout(this.#timer);
     this.#connections.leave(this);
     queueMicrotask(() => {
       this.#connections.turn(() => this.#connections.gone(this));

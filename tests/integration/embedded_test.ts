@@ -245,3 +245,16 @@ Deno.test("openDirectory lets timers run during a loop that awaits nothing but l
     ok(tries < 100_000, "the timer never ran");
   }
 });
+
+Deno.test("openDirectory goes on after its program has faked timers", async () => {
+  using directory = temporaryDirectory();
+  await using locks = await openDirectory(directory.path);
+  const real = setTimeout;
+  const rest = () => new Promise((resolve) => real(resolve, 50));
+  await rest();
+  Object.assign(globalThis, { setTimeout: () => 0 });
+  const acquired = locks.acquire("a");
+  Object.assign(globalThis, { setTimeout: real });
+  await rest();
+  await within("the release", (await acquired).release());
+});
