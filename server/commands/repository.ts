@@ -103,9 +103,12 @@ function repositoryAt(words: Words, root: string, { isSubmodule = false } = {}):
   };
 }
 
+/** The folder of claims where there is no repository yet. */
+const BESIDE_GIT = ".distrilock";
+
 /** Returns where the locks of a git directory are. Those that were there before it stay where they are. */
 function directoryOf(git: string): string {
-  const [inside, beside] = [join(git, "distrilock"), join(dirname(git), ".distrilock")];
+  const [inside, beside] = [join(git, "distrilock"), join(dirname(git), BESIDE_GIT)];
   const isOlder = basename(git) === ".git" && !isThere(inside) && existsSync(join(beside, PRIVATE_DIRECTORY));
   return isOlder || !isThere(git) ? beside : inside;
 }
@@ -228,6 +231,11 @@ export async function openClaims(
   // All agents have to look at one place, so the environment does not count: `distrilock lock` sets it.
   if (words.text("server") !== undefined) return await connectTo(readServers(words), options);
   try {
+    if (words.text("directory") === undefined && basename(directory) === BESIDE_GIT && !isThere(directory)) {
+      // After `git init`, `git stash -u` and `git clean` would remove the files of claims.
+      Deno.mkdirSync(directory, { recursive: true, mode: 0o700 });
+      Deno.writeTextFileSync(join(directory, ".gitignore"), "*\n");
+    }
     return await openDirectory(directory, { name: options.name, host: hostname() });
   } catch (cause) {
     throw new UsageError((cause as Error).message, { cause });

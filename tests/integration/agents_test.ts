@@ -500,6 +500,7 @@ for (const when of ["before", "after"]) {
     const wish = { paths: ["x"], reason: "work" };
     await using one = (await Agent.start("first", folder.path)).agent;
     if (when === "before") match(await one.ask("claim", wish), /is yours/);
+    if (when === "before") equal(Deno.readTextFileSync(`${folder.path}/.distrilock/.gitignore`), "*\n");
     Deno.mkdirSync(`${folder.path}/.git`);
     await using other = (await Agent.start("second", folder.path)).agent;
     if (when === "after") match(await other.ask("claim", wish), /is yours/);
