@@ -43,11 +43,12 @@ export class Child {
   #process: ChildProcess | undefined;
   readonly #mark: string;
   readonly #hasOwnSession = !hasTerminal();
-  readonly #probe = new SignalProbe(this.#hasOwnSession);
+  readonly #groupProbe = new SignalProbe(false);
+  readonly #sessionProbe = this.#hasOwnSession ? new SignalProbe(true) : undefined;
   /** Signals for which it is not known yet whether the command received them, too. */
   readonly #undecided = new Set<NodeJS.Signals>();
-  /** The other signals that this process received, and whether the last of each ended the probe, too. */
-  readonly #received = new Map<NodeJS.Signals, boolean>();
+  /** The other signals that this process received, and for whom the last of each was. */
+  readonly #received = new Map<NodeJS.Signals, "all" | "group" | "self">();
   /** Those for which the command had a handler: it may have passed them on itself. */
   readonly #handled = new Set<NodeJS.Signals>();
   #steps: readonly ProcessRow[] = [];
@@ -74,7 +75,8 @@ export class Child {
         this.#hasEnded = true;
         this.#endedBy = WATCHED_SIGNALS.find((signal) => exitCodeOfSignal(signal) === exitCode);
         if (this.#endedBy) await this.#awaitSteps(this.#endedBy);
-        this.#probe.stop();
+        this.#groupProbe.stop();
+        this.#sessionProbe?.stop();
         resolve(exitCode);
       };
       const fail = (error: NodeJS.ErrnoException) => {
@@ -116,22 +118,27 @@ export class Child {
   async forward(signal: NodeJS.Signals): Promise<void> {
     if (this.#undecided.has(signal)) return;
     this.#undecided.add(signal);
-    this.#received.set(signal, await this.#probe.hasSpread(signal));
+    const probes = [this.#sessionProbe, this.#groupProbe];
+    const [isForAll, isForGroup] = await Promise.all(probes.map((probe) => probe?.hasSpread(signal)));
+    this.#received.set(signal, isForAll ? "all" : isForGroup ? "group" : "self");
     this.#undecided.delete(signal);
-    if (this.#hasEnded) return this.#passToSteps(signal);
-    if (this.pid === undefined) return;
-    if (signalsOf(this.pid, "SigCgt").includes(signal)) this.#handled.add(signal);
-    if (this.#hasMissed(this.pid, signal)) send(this.pid, signal);
+    const { pid, session } = this;
+    if (pid === undefined || (this.#hasEnded && this.#steps.length === 0)) return;
+    if (signalsOf(pid, "SigCgt").includes(signal)) this.#handled.add(signal);
+    // Under flock(1) the command and its steps would be in this group.
+    if (session !== undefined && this.#received.get(signal) === "group") send(-session, signal);
+    if (this.#hasEnded) this.#passToSteps(signal);
+    else if (this.#hasMissed(session ?? readProcess(`${pid}`)?.group, signal)) send(pid, signal);
   }
 
-  #hasMissed(pid: number, signal: NodeJS.Signals): boolean {
-    // One that makes a group of its own, as timeout(1) does, is out of the terminal's reach.
-    const isLikeProbe = this.#hasOwnSession || readProcess(`${pid}`)?.group === readProcess("self")?.group;
-    return !(isLikeProbe && this.#received.get(signal));
+  /** Whether a signal has not reached a process group. Some make their own, as timeout(1) does. */
+  #hasMissed(group: number | undefined, signal: NodeJS.Signals): boolean {
+    const whom = this.#received.get(signal);
+    return whom === "self" || (whom === "group" && group !== (this.session ?? readProcess("self")?.group));
   }
 
   #passToSteps(signal: NodeJS.Signals): void {
-    const missed = this.#findSteps().filter(({ pid }) => this.#hasMissed(pid, signal));
+    const missed = this.#findSteps().filter(({ group }) => this.#hasMissed(group, signal));
     // No new process escapes a signal to its group.
     for (const target of new Set(missed.map(({ pid, group }) => this.#hasOwnSession ? -group : pid))) {
       send(target, signal);
@@ -509,10 +516,10 @@ const SPREAD_MS = 100;
 const EARLY_MS = 1_000;
 
 /**
- * Distinguishes a signal to this process alone from one that the command received as well. A terminal signals
- * its foreground group, `timeout` its own group, systemd all processes of a unit. No runtime reports the
- * target of a signal. So an idle `cat` runs in the same group as the command, or in a similar session: a
- * signal that ended it has reached the command, too.
+ * Distinguishes a signal to this process alone from one that others received as well. A terminal signals its
+ * foreground group, `timeout` its own group, systemd all processes of a unit. No runtime reports the target
+ * of a signal. So an idle `cat` runs in the group of this process, or in a session of its own: a signal that
+ * ended it was for that group, or for all.
  */
 export class SignalProbe {
   readonly #hasOwnSession: boolean;
@@ -521,13 +528,13 @@ export class SignalProbe {
   #end: { readonly signal: NodeJS.Signals; readonly atMs: number } | undefined;
   #isStopped = false;
 
-  /** @param hasOwnSession Whether the command leads a session. */
+  /** @param hasOwnSession Whether the probe leads a session. */
   constructor(hasOwnSession: boolean) {
     this.#hasOwnSession = hasOwnSession;
     this.#process = this.#start();
   }
 
-  /** Resolves to whether a signal that has just arrived has reached the command, too. */
+  /** Resolves to whether a signal that has just arrived has reached the probe, too. */
   async hasSpread(signal: NodeJS.Signals): Promise<boolean> {
     const probe = this.#process;
     const isKnown = this.#end?.signal === signal && RUNTIME_CLOCK.now() - this.#end.atMs < EARLY_MS;

@@ -5,6 +5,7 @@ import { fileURLToPath } from "node:url";
 import { connect } from "../../client/mod.ts";
 import { BeatingFamily } from "../support/beating_family.ts";
 import { type DaemonProcess, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
+import { hasPython } from "../support/foreign_locker.ts";
 import { eventually, within } from "../support/eventually.ts";
 
 const CLIENT = fileURLToPath(new URL("../../client/", import.meta.url));
@@ -131,4 +132,20 @@ scene("on Node, a watch opens no debugger after USR1", async ({ daemon, start, r
   equal((await run("ls")).code, 0);
   watcher.kill("SIGTERM");
   doesNotMatch(new TextDecoder().decode((await watcher.output()).stderr), /Debugger/);
+});
+
+Deno.test("on Node, lock ends with 129 when its terminal is closed", {
+  ignore: missing !== undefined || !hasPython(),
+}, async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(`${directory.path}/locks`);
+  const script = `import os, pty, sys
+pid, terminal = pty.fork()
+if pid == 0: os.execvp("node", sys.argv[1:])
+os.read(terminal, 1)
+os.close(terminal)
+sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))`;
+  const words = ["lock", "job", "--server", daemon.url, "--", "sh", "-c", "echo; exec sleep 20"];
+  const args = ["-c", script, "node", await packed(directory.path), ...words];
+  equal((await new Deno.Command("python3", { args }).output()).code, 129);
 });

@@ -335,6 +335,18 @@ scene("[I-13] a step that ignores signals while it cleans up keeps the lock", as
   equal((await client.who("job")).heldCount, 1);
 });
 
+scene(
+  "a signal for the group of lock, as of timeout(1), reaches the running step, too",
+  async ({ a, lock }) => {
+    const script = "trap 'echo cleaned; exit 3' TERM; sh -c 'echo ready; exec cat'; echo next";
+    const command = lock(a, "--", "sh", "-c", script);
+    await printed(command, "ready");
+    send(-command.pid, "SIGTERM");
+    equal(await codeOf(command), 3);
+    equal(command.output, "ready\ncleaned\n");
+  },
+);
+
 for (const trouble of ["after a HUP for all processes", "with a PATH that has no tools"]) {
   scene(`[I-13] the guard ends the command of a lock that is stopped, ${trouble}`, async ({ a }) => {
     const script = "trap '' HUP; trap 'echo asked; exit' TERM; echo ready; read line";
