@@ -969,7 +969,10 @@ class FakeServer:
     def __enter__(self) -> FakeServer:
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, failure: object, *_: object) -> None:
+        if failure:  # Its client may never come.
+            with contextlib.suppress(OSError):
+                socket.create_connection(self.listener.getsockname()).close()
         self.thread.join()
 
 
