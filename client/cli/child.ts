@@ -126,7 +126,11 @@ export class Child {
     if (pid === undefined || (this.#hasEnded && this.#steps.length === 0)) return;
     if (signalsOf(pid, "SigCgt").includes(signal)) this.#handled.add(signal);
     // Under flock(1) the command and its steps would be in this group.
-    if (session !== undefined && this.#received.get(signal) === "group") send(-session, signal);
+    if (session !== undefined && this.#received.get(signal) === "group") {
+      send(-session, signal);
+      // As timeout(1) does: a stopped step would never end.
+      if (!signal.startsWith("SIGUSR")) send(-session, "SIGCONT");
+    }
     if (this.#hasEnded) this.#passToSteps(signal);
     else if (this.#hasMissed(session ?? readProcess(`${pid}`)?.group, signal)) send(pid, signal);
   }
@@ -545,6 +549,8 @@ export class SignalProbe {
         await new Promise<void>((resolve) => {
           probe.stdout?.once("data", () => resolve());
           probe.once("exit", () => resolve());
+          // It may have been stopped with its group.
+          send(probe.pid, "SIGCONT");
           probe.stdin?.write("?");
         });
       }

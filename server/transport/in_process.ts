@@ -15,8 +15,6 @@
  *
  * @module
  */
-// Not the global ones, which the tests of a program may fake.
-import { clearTimeout, setTimeout } from "node:timers";
 import type { Transport, TransportEvents } from "../../client/transport/transport.ts";
 import { SYSTEM_CLOCK } from "../base/clock.ts";
 import type { CloseCode, Conversation, Converse, Wire } from "../dialect/conversation.ts";
@@ -43,9 +41,7 @@ class InProcessConnection extends Connection implements Wire {
   readonly #events: TransportEvents;
   #asked: string[] = [];
   #written: string[] = [];
-  /** Set from a frame of the client until the next turn of the event loop. */
-  #busy: { readonly sinceMs: number; readonly over: Promise<void> } | undefined;
-  #timer: ReturnType<typeof setTimeout> | undefined;
+  #pausedAtMs = SYSTEM_CLOCK.now();
   #isClosing = false;
   #isEnding = false;
 
@@ -123,12 +119,18 @@ class InProcessConnection extends Connection implements Wire {
 
   /** A loop that awaits only microtasks would keep out all timers, also those that renew its locks. */
   #pause(): Promise<void> {
-    const nowMs = SYSTEM_CLOCK.now();
-    const { sinceMs, over } = this.#busy ??= {
-      sinceMs: nowMs,
-      over: new Promise((resolve) => this.#timer = setTimeout(resolve, 0)).then(() => this.#busy = undefined),
-    };
-    return nowMs - sinceMs > BUSY_MS_MAX ? over : Promise.resolve();
+    if (SYSTEM_CLOCK.now() - this.#pausedAtMs <= BUSY_MS_MAX) return Promise.resolve();
+    return new Promise((resolve) => {
+      // No timer: the tests of a program may fake those.
+      const { port1, port2 } = new MessageChannel();
+      port1.onmessage = () => {
+        port1.close();
+        port2.close();
+        this.#pausedAtMs = SYSTEM_CLOCK.now();
+        resolve();
+      };
+      port2.postMessage(0);
+    });
   }
 
   #receive(): void {
@@ -149,7 +151,6 @@ class InProcessConnection extends Connection implements Wire {
   #end(): void {
     if (this.#isEnding) return;
     this.#isEnding = true;
-    clearTimeout(this.#timer);
     this.#connections.leave(this);
     queueMicrotask(() => {
       this.#connections.turn(() => this.#connections.gone(this));

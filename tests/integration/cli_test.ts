@@ -338,7 +338,7 @@ scene("[I-13] a step that ignores signals while it cleans up keeps the lock", as
 scene(
   "a signal for the group of lock, as of timeout(1), reaches the running step, too",
   async ({ a, lock }) => {
-    const script = "trap 'echo cleaned; exit 3' TERM; sh -c 'echo ready; exec cat'; echo next";
+    const script = "trap 'echo cleaned; exit 3' TERM; sh -c 'echo ready; kill -STOP $$; exec cat'; echo next";
     const command = lock(a, "--", "sh", "-c", script);
     await printed(command, "ready");
     send(-command.pid, "SIGTERM");
@@ -346,6 +346,14 @@ scene(
     equal(command.output, "ready\ncleaned\n");
   },
 );
+
+scene("lock passes signals on when it goes on alone after a stop of its group", async ({ a, lock }) => {
+  const command = lock(a, "--", "sh", "-c", "echo ready; exec cat");
+  await printed(command, "ready");
+  send(-command.pid, "SIGSTOP");
+  for (const signal of ["SIGCONT", "SIGTERM"] as const) command.kill(signal);
+  equal(await codeOf(command), 143);
+});
 
 for (const trouble of ["after a HUP for all processes", "with a PATH that has no tools"]) {
   scene(`[I-13] the guard ends the command of a lock that is stopped, ${trouble}`, async ({ a }) => {

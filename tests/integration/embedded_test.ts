@@ -1,5 +1,6 @@
 // Locks of a directory within this process, beside daemons and other processes on the same directory.
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
+import { mock } from "node:test";
 import { fileURLToPath } from "node:url";
 import { connect, LockError, LockLostError, LockTimeoutError, openDirectory } from "../../mod.ts";
 import {
@@ -249,12 +250,11 @@ Deno.test("openDirectory lets timers run during a loop that awaits nothing but l
 Deno.test("openDirectory goes on after its program has faked timers", async () => {
   using directory = temporaryDirectory();
   await using locks = await openDirectory(directory.path);
-  const real = setTimeout;
-  const rest = () => new Promise((resolve) => real(resolve, 50));
+  const rest = () => new Promise((resolve) => setTimeout(resolve, 50));
   await rest();
-  Object.assign(globalThis, { setTimeout: () => 0 });
+  mock.timers.enable({ apis: ["setTimeout"] });
   const acquired = locks.acquire("a");
-  Object.assign(globalThis, { setTimeout: real });
+  mock.timers.reset();
   await rest();
   await within("the release", (await acquired).release());
 });
