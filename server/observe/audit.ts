@@ -98,8 +98,8 @@ export class AuditFile implements Audit, AsyncDisposable {
    */
   reopen(): void {
     const before = this.#sink;
+    // It may be the same file, so a torn line is still ended: a new file then begins with an empty one.
     this.#sink = this.#open(this.#options.path);
-    this.#isTorn = false;
     if (!this.#unsynced.has(before)) before.close();
   }
 

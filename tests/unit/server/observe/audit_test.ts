@@ -81,6 +81,27 @@ Deno.test("AuditFile begins a line of its own after one that a full disk took in
   deepEqual([audit.counts, syncs], [{ written: 3, failed: 1 }, 2]);
 });
 
+Deno.test("AuditFile begins a line of its own after a torn one, also when it was opened again", async () => {
+  let [text, room] = ["", 10];
+  const open = (): AuditSink => ({
+    writeSync(bytes) {
+      if (room === 0) throw Object.assign(new Error("No space left on device"), { code: "ENOSPC" });
+      const taken = bytes.subarray(0, room);
+      text += new TextDecoder().decode(taken);
+      room -= taken.length;
+      return taken.length;
+    },
+    syncData: () => Promise.resolve(),
+    close() {},
+  });
+  await using audit = new AuditFile({ path: "x", log: keptLog().log, clock: CLOCK, open });
+  audit.record("torn", {});
+  room = Infinity;
+  audit.reopen();
+  audit.record("next", {});
+  equal(JSON.parse(text.trimEnd().split("\n").at(-1)!).event, "next");
+});
+
 Deno.test("AuditFile is opened again without waiting for a slow disk, and closes the old file after its sync", async () => {
   const disk = Promise.withResolvers<void>();
   const files: string[][] = [];
