@@ -24,7 +24,7 @@
  * @module
  */
 import { assert } from "../server/base/assert.ts";
-import type { PollCalls } from "../server/base/log.ts";
+import type { OutputCalls } from "../server/base/log.ts";
 import { ERRNO, errnoClass, isToRepeat } from "./errno.ts";
 import {
   type FileCalls,
@@ -146,7 +146,7 @@ const TWO_32 = 2 ** 32;
  * Deno.removeSync(path);
  * ```
  */
-export class Libc implements FileCalls, PollCalls, Disposable {
+export class Libc implements FileCalls, OutputCalls, Disposable {
   /** The path at which the library was found. */
   readonly path: string;
   readonly #library: Deno.DynamicLibrary<typeof SYMBOLS>;

@@ -120,7 +120,7 @@ const RETRY_MS = 100;
 const LAST_LINES_MS = 1_000;
 
 /** The calls of the C library that a {@link LineWriter} needs. */
-export interface PollCalls {
+export interface OutputCalls {
   /**
    * Returns whether a write to a descriptor would be done or fail at once; waits for that, `waitMs` at most.
    */
@@ -142,14 +142,14 @@ export class LineWriter {
   failure: Error | undefined;
   readonly #fd: number;
   readonly #isTerminal: boolean;
-  readonly #calls: PollCalls;
+  readonly #calls: OutputCalls;
   readonly #clock: Clock;
   readonly #waiting: Uint8Array<ArrayBuffer>[] = [];
   #waitingBytes = 0;
   #dropped = 0;
   #retry: ReturnType<typeof setTimeout> | undefined;
 
-  constructor(fd: number, calls: PollCalls, clock: Clock) {
+  constructor(fd: number, calls: OutputCalls, clock: Clock) {
     this.#fd = fd;
     this.#isTerminal = isatty(fd);
     this.#calls = calls;

@@ -10,8 +10,8 @@
  *   after a cut.
  * - GONE [#end]: the connection was removed, and the client was told.
  *
- * Each frame is delivered in a microtask, so that neither side runs within a turn of the other. Frames have
- * no length limit: the client could use the memory of this process anyway.
+ * Each frame is delivered in a microtask or later, so that neither side runs within a turn of the other.
+ * Frames have no length limit: the client could use the memory of this process anyway.
  *
  * @module
  */

@@ -134,8 +134,11 @@ scene("on Node, a watch opens no debugger after USR1", async ({ daemon, start, r
   doesNotMatch(new TextDecoder().decode((await watcher.output()).stderr), /Debugger/);
 });
 
+const PYTHON = hasPython();
+if (!PYTHON) console.warn("skipped: a closed terminal on Node: there is no python3");
+
 Deno.test("on Node, lock ends with 129 when its terminal is closed", {
-  ignore: missing !== undefined || !hasPython(),
+  ignore: missing !== undefined || !PYTHON,
 }, async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(`${directory.path}/locks`);
