@@ -345,9 +345,7 @@ export class Session implements ConnectionListener, LockSession {
       this.#helloId = helloId = id;
       await answer;
     } catch (error) {
-      if (error instanceof LockError && (error.code === "LIMIT" || !(error instanceof ConnectionError))) {
-        this.refusal = error;
-      }
+      if (error instanceof LockError && !(error instanceof ConnectionError)) this.refusal = error;
       if (this.#arriving === connection) this.#arriving = undefined;
       connection.close();
       await connection.ended;

@@ -7,6 +7,7 @@
 import type { Fault } from "../../client/protocol/codes.ts";
 import type { ClientProfile } from "../../client/protocol/messages.ts";
 import type { Access } from "../session/access.ts";
+import type { Seat } from "../session/session.ts";
 import type { Happening } from "../store/store.ts";
 
 /** Why a connection is closed: the status codes of RFC 6455 section 7.4.1. TCP cannot transmit them. */
@@ -41,10 +42,12 @@ export interface Wire {
    */
   readonly unsentBytes: number;
   /**
-   * Counts the connection for an account, or returns why that may have no more. Absent where connections take
-   * nothing from others.
+   * Counts the connection for the limits of [P-61], or returns which one is reached. It takes the seat
+   * `before`, whose connection the caller has to close. Absent where connections take nothing from others.
    */
-  countFor?(account: string): Fault | undefined;
+  countFor?(account: string, before?: Seat): Fault | undefined;
+  /** Lets a connection that has ended go on counting, for `forMs` and `helloTimeoutMs` at most. */
+  keepSeat?(account: string, forMs: number): Seat | undefined;
   /** Sends one frame. Does nothing once the connection is closing. */
   send(frame: string): void;
   /**

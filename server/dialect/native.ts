@@ -30,7 +30,7 @@ import { epochMsOf } from "../base/clock.ts";
 import type { Granted } from "../lock/commands.ts";
 import { type Access, isAccess } from "../session/access.ts";
 import type { Administration, AdministrationVerb, Administrator } from "../session/administration.ts";
-import type { Session, SessionListener } from "../session/session.ts";
+import type { Seat, Session, SessionListener } from "../session/session.ts";
 import { adoptSession, type ResumeOptions, type Sessions } from "../session/sessions.ts";
 import type { WatchEffect, WatchEvent } from "../session/watches.ts";
 import type { Effect } from "../store/store.ts";
@@ -134,8 +134,12 @@ export class NativeConversation implements Conversation, SessionListener {
     this.#isOver = true;
     this.#queue.length = 0;
     this.#endResuming();
-    this.#session?.leave(this);
+    const session = this.#session;
+    if (!session) return;
+    session.leave(this);
     this.#session = undefined;
+    const canLose = session.stage === "detached" && this.#options.sessions.usedBy(session) > 0;
+    session.seat = canLose ? this.#wire.keepSeat?.(session.access.account, session.graceMs) : undefined;
   }
 
   get unsentBytes(): number {
@@ -209,12 +213,8 @@ export class NativeConversation implements Conversation, SessionListener {
     if (!isAccess(access)) {
       return this.#wire.closeLater(encodeMessage({ id, ok: false, error: access }), CLOSE.policy);
     }
-    const excess = this.#wire.countFor?.(access.account);
-    if (excess) {
-      this.#refuse(id, excess.code, excess.message);
-      return this.#close(CLOSE.policy);
-    }
     if (resume) return this.#resume(id, resume, access);
+    if (!this.#takeSeat(id, access)) return;
     const refusal = sessions.refusal(sessions.graceFor(grace), access.account, visit);
     if (refusal) {
       this.#refuse(id, refusal.code, refusal.message);
@@ -226,6 +226,15 @@ export class NativeConversation implements Conversation, SessionListener {
     const options = { access, graceMs: grace, transport, isVisit: visit };
     const session = this.#session = sessions.open(this, profile, options);
     if (session) this.#welcome(id, session, { secret: session.secret?.tell() });
+  }
+
+  /** Counts the connection; or refuses its hello, closes it, and returns false. */
+  #takeSeat(id: number, { account }: Access, before?: Seat): boolean {
+    const excess = this.#wire.countFor?.(account, before);
+    if (!excess) return true;
+    this.#refuse(id, excess.code, excess.message);
+    this.#close(CLOSE.policy);
+    return false;
   }
 
   #resume(id: number, resume: Resume, access: Access): void {
@@ -243,6 +252,7 @@ export class NativeConversation implements Conversation, SessionListener {
   /** Resumes a session that is here, or takes it over from another daemon. */
   #goOn(id: number, resume: Resume, options: ResumeOptions): void {
     const { sessions } = this.#options;
+    if (!this.#takeSeat(id, options.access, sessions.resumable(resume, options)?.seat)) return;
     const session = sessions.resume(this, resume, options);
     if (session && "code" in session) return this.#refuse(id, session.code, session.message);
     if (session) return this.#resumed(id, this.#session = session);
@@ -295,6 +305,7 @@ export class NativeConversation implements Conversation, SessionListener {
   ): void {
     const { sessions, server, limits, heartbeatMs } = this.#options;
     const { graceMs, validForMs } = session;
+    session.seat = this.#wire;
     // A client pings at every third of them, unless its timers are late, as in the hidden tab of a browser.
     this.askMs = Math.min(heartbeatMs, (graceMs || Infinity) / 2, (validForMs || Infinity) / 2);
     this.#send({

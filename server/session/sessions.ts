@@ -303,15 +303,16 @@ export class Sessions {
    * Makes sure that a session is still here before it is {@link resume}d, since its client may have been at
    * other daemons. Calls `done` once, with a reason when the store cannot tell.
    */
-  confirm(
-    resume: Resume,
-    { attempt, access }: ResumeOptions,
-    done: (fault?: Fault) => void,
-  ): void {
+  confirm(resume: Resume, options: ResumeOptions, done: (fault?: Fault) => void): void {
+    const session = this.resumable(resume, options);
+    if (!session || !this.store.resumed) return done();
+    this.store.resumed(session.id, options.attempt, done);
+  }
+
+  /** Returns the session that {@link resume} would return now, and changes nothing. */
+  resumable(resume: Resume, { attempt, access }: ResumeOptions): Session | undefined {
     const session = this.#proven(resume, access);
-    const isHere = session !== undefined && session.endedWhy === undefined;
-    if (!isHere || attempt <= session.lastAttempt || !this.store.resumed) return done();
-    this.store.resumed(session.id, attempt, done);
+    return session && session.endedWhy === undefined && attempt > session.lastAttempt ? session : undefined;
   }
 
   /** Returns the session if the caller has its secret and is its subject. */
@@ -544,11 +545,11 @@ export class Sessions {
       }
       const isToStay = this.staysToTheEnd(session);
       const isNext = whom === "idle"
-        ? this.#isDone(session, { isIdle: this.#usedBy(session) === 0 && !isToStay })
+        ? this.#isDone(session, { isIdle: this.usedBy(session) === 0 && !isToStay })
         : whom === "all" || !isUnconnected(session);
       if (isNext) this.#part(session);
       // A guest's own daemon may not come back.
-      else if (!isToStay || (this.#guests.has(session) && this.#usedBy(session) > 0)) remaining++;
+      else if (!isToStay || (this.#guests.has(session) && this.usedBy(session) > 0)) remaining++;
     }
     // The break or kick of a visitor may have ended the last lock.
     const awaited = visitors.filter((visitor) => !this.#isDone(visitor, { isIdle: remaining === 0 }));
@@ -605,14 +606,14 @@ export class Sessions {
   #part(session: Session): void {
     const { listener, id, owed } = session;
     // Its client still holds a kept lock whose release is not answered.
-    const used = owed.size > 0 ? this.store.locksOf(id) : this.#usedBy(session);
+    const used = owed.size > 0 ? this.store.locksOf(id) : this.usedBy(session);
     if (used > 0 && this.store.leaveSession?.(id)) this.#forget(session, true);
     else session.end();
     listener?.hangUp();
   }
 
   /** Returns the number of locks and waits that its client has. */
-  #usedBy({ id }: Session): number {
+  usedBy({ id }: Session): number {
     return this.store.locksOf(id) - this.kept.countOf(id);
   }
 
@@ -666,7 +667,7 @@ export class Sessions {
     this.#sessions.delete(session.id);
     this.#disarm(session);
     session.stage = "ended";
-    session.listener = undefined;
+    session.listener = session.seat = undefined;
     session.releasing?.end();
     session.releasing = undefined;
     this.observer?.ended(session.id, this.clock.now(), livesOn);
@@ -684,7 +685,7 @@ export class Sessions {
   #makeRoom(account: string): string | undefined {
     if (!this.#shares.refusal(account)) return undefined;
     for (const session of this.#left) {
-      if (!(this.#shares.isFull || session.account === account) || this.#usedBy(session) > 0) continue;
+      if (!(this.#shares.isFull || session.account === account) || this.usedBy(session) > 0) continue;
       this.end(session);
       if (!this.#shares.refusal(account)) return undefined;
     }

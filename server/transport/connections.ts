@@ -16,6 +16,7 @@ import { spareConnections } from "../base/limits.ts";
 import type { Log } from "../base/log.ts";
 import { Shares } from "../base/shares.ts";
 import { CLOSE, type Conversation } from "../dialect/conversation.ts";
+import type { Seat } from "../session/session.ts";
 import type { Orphans } from "./orphans.ts";
 
 /**
@@ -129,7 +130,10 @@ export class Connections {
   readonly #addresses = new Map<string, { count: number; readonly silent: Set<HttpConnection> }>();
   /** The number of connections of each subject, and the subject of each of them. */
   readonly #shares: Shares;
-  readonly #subjectOf = new Map<HttpConnection, string>();
+  readonly #subjectOf = new Map<Seat, string>();
+  /** The seats that are kept for sessions, and their number at each address. */
+  readonly #kept: Deadlines<KeptSeat>;
+  readonly #keptAt = new Map<string, number>();
   /** Connections on which much waits to be sent, and the sum of their bytes. */
   readonly #unread = new Map<HttpConnection, { readonly bytes: number; readonly account: string }>();
   #unreadBytes = 0;
@@ -146,6 +150,7 @@ export class Connections {
     this.#shares = new Shares("connectionsMax", options.limits.connectionsMax);
     this.scheduler = new Scheduler(options.clock);
     this.#awaited = new Deadlines(options.timers, (connection, now) => this.#timeOut(connection, now));
+    this.#kept = new Deadlines(options.timers, (seat) => this.#free(seat));
     this.#ending = new Deadlines(
       options.timers,
       ({ conversation }) => conversation.ended(),
@@ -159,28 +164,21 @@ export class Connections {
     return this.#open.size + this.#leaving.size + this.#http.size;
   }
 
-  /** Returns why no more connections are accepted, or undefined [P-61]. */
+  /** Returns why no more clients are accepted, or undefined [P-61]. */
   get refusal(): Fault<"LIMIT" | "DRAINING"> | undefined {
     if (this.#closed) {
       return { code: "DRAINING", message: "Cannot take the connection: the daemon leaves service" };
     }
-    const { connectionsMax } = this.limits;
-    if (this.size - this.#silent.size < connectionsMax) return undefined;
-    const message = `Cannot take the connection: ${connectionsMax} are open, which is connectionsMax`;
-    return { code: "LIMIT", message };
+    return this.#isFull
+      ? tooMany(`${this.limits.connectionsMax} are open, which is connectionsMax`)
+      : undefined;
   }
 
-  /**
-   * Returns why no more connections are accepted from that address, or undefined. Silent ones are closed
-   * first to make room.
-   */
-  refusalFor(peer: string): Connections["refusal"] {
-    const [{ refusal }, isFull] = [this, this.#isFull(peer)];
-    this.#makeRoom(peer, { mayUseSpare: !!refusal || isFull });
-    if (refusal || !isFull) return refusal;
-    const open = `${this.limits.connectionsPerAddressMax} from its address are open`;
-    const message = `Cannot take the connection: ${open}, which is connectionsPerAddressMax`;
-    return { code: "LIMIT", message };
+  /** Adds a connection from the network, also above a limit: only its hello tells whether it has a seat. */
+  accept(connection: Connection): void {
+    const { peer } = connection;
+    this.#makeRoom(peer, { mayUseSpare: !!this.refusal || this.#isFullAt(peer) });
+    this.enter(connection, this.#closed && this.refusal);
   }
 
   /**
@@ -208,22 +206,33 @@ export class Connections {
     this.#count(connection, 1);
   }
 
-  /**
-   * Counts a connection for the account of its client, or returns that this has its share [P-61]. One access
-   * key may be on many hosts.
-   */
-  countFor(connection: HttpConnection, account: string): Fault<"LIMIT"> | undefined {
+  /** See `Wire.countFor`. */
+  countFor(connection: Connection, account: string, before?: Seat): Fault | undefined {
+    // An earlier hello may have counted.
     this.#uncount(connection);
-    // Without an access key, the limit for an address applies.
-    if (account === connection.peer) return undefined;
-    const refusal = this.#shares.refusal(account);
+    this.#setSilent(connection, true);
+    const kept = before instanceof KeptSeat && before.heapIndex !== -1 ? before : undefined;
+    const own = before instanceof Connection && this.#open.has(before) ? before : kept;
+    const refusal = this.#refusalFor(connection.peer, account, own);
     if (refusal) {
       this.counts.refused++;
-      return { code: "LIMIT", message: `Cannot take the connection: ${refusal}` };
+      return refusal;
     }
-    this.#shares.add(account, 1);
-    this.#subjectOf.set(connection, account);
+    if (kept) this.#free(kept);
+    this.#countSubject(connection, account);
+    this.#setSilent(connection, false);
     return undefined;
+  }
+
+  /** See `Wire.keepSeat`. */
+  keepSeat({ peer }: Connection, account: string, forMs: number): Seat | undefined {
+    // One of many that were cut together ends later: its seat may be taken.
+    if (this.refusal || this.#isFullAt(peer)) return undefined;
+    const seat = new KeptSeat(peer, this.#options.clock.now() + Math.min(forMs, this.limits.helloTimeoutMs));
+    this.#kept.add(seat);
+    this.#keptAt.set(peer, (this.#keptAt.get(peer) ?? 0) + 1);
+    this.#countSubject(seat, account);
+    return seat;
   }
 
   /**
@@ -232,7 +241,8 @@ export class Connections {
    */
   setBusy(connection: HttpConnection, account: string): void {
     if (!this.#http.has(connection) || this.#shares.refusal(account)) return;
-    this.countFor(connection, account);
+    this.#uncount(connection);
+    this.#countSubject(connection, account);
     this.#setSilent(connection, false);
   }
 
@@ -252,9 +262,8 @@ export class Connections {
 
   /** Returns why a request that is not vital is refused, or undefined. */
   refusalForRequest({ peer }: HttpConnection): Connections["refusal"] {
-    const isFull = this.size - this.#silent.size >= this.limits.connectionsMax;
-    if (!isFull && !this.#isFull(peer)) return undefined;
-    const limit = isFull ? "connectionsMax" : "connectionsPerAddressMax";
+    if (!this.#isFull && !this.#isFullAt(peer)) return undefined;
+    const limit = this.#isFull ? "connectionsMax" : "connectionsPerAddressMax";
     return {
       code: "LIMIT",
       message: `Cannot answer: ${this.limits[limit]} connections are busy, which is ${limit}`,
@@ -483,10 +492,27 @@ export class Connections {
     while (this.#ending.size > 0) this.#ending.run(Infinity);
   }
 
-  /** Whether an address has as many connections as it may, without the silent ones. */
-  #isFull(peer: string): boolean {
+  /** Returns why a client gets no seat, or undefined. It gives up its `own` one for it. */
+  #refusalFor(peer: string, account: string, own: Seat | undefined): Fault | undefined {
+    if (!own && this.#isFull) return this.refusal;
+    if (own?.peer !== peer && this.#isFullAt(peer)) {
+      const open = `${this.limits.connectionsPerAddressMax} from its address are open`;
+      return tooMany(`${open}, which is connectionsPerAddressMax`);
+    }
+    const excess = own || account === peer ? undefined : this.#shares.refusal(account);
+    return excess === undefined ? undefined : tooMany(excess);
+  }
+
+  /** Whether all seats are taken. Silent connections have none. */
+  get #isFull(): boolean {
+    return this.size - this.#silent.size + this.#kept.size >= this.limits.connectionsMax;
+  }
+
+  /** The same for the seats of an address. */
+  #isFullAt(peer: string): boolean {
     const { count = 0, silent } = this.#addresses.get(peer) ?? {};
-    return count - (silent?.size ?? 0) >= this.limits.connectionsPerAddressMax;
+    return count - (silent?.size ?? 0) + (this.#keptAt.get(peer) ?? 0) >=
+      this.limits.connectionsPerAddressMax;
   }
 
   /** Closes a silent connection when the limit for all, or for that address, is reached. */
@@ -550,11 +576,26 @@ export class Connections {
     }
   }
 
-  #uncount(connection: HttpConnection): void {
-    const subject = this.#subjectOf.get(connection);
+  #countSubject(seat: Seat, account: string): void {
+    // Without an access key, the limit for an address applies. One access key may be on many hosts.
+    if (account === seat.peer) return;
+    this.#shares.add(account, 1);
+    this.#subjectOf.set(seat, account);
+  }
+
+  #uncount(seat: Seat): void {
+    const subject = this.#subjectOf.get(seat);
     if (subject === undefined) return;
-    this.#subjectOf.delete(connection);
+    this.#subjectOf.delete(seat);
     this.#shares.add(subject, -1);
+  }
+
+  #free(seat: KeptSeat): void {
+    this.#kept.remove(seat);
+    this.#uncount(seat);
+    const count = this.#keptAt.get(seat.peer)! - 1;
+    if (count > 0) this.#keptAt.set(seat.peer, count);
+    else this.#keptAt.delete(seat.peer);
   }
 
   #flush(): void {
@@ -584,6 +625,17 @@ export class Connections {
     connection.dueMs = now + silenceMsMax;
     this.#awaited.add(connection);
   }
+}
+
+/** The seat of a connection that has ended, until its session is resumed. */
+class KeptSeat implements Seat, Timed {
+  heapIndex = -1;
+
+  constructor(readonly peer: string, public dueMs: number) {}
+}
+
+function tooMany(why: string): Fault<"LIMIT"> {
+  return { code: "LIMIT", message: `Cannot take the connection: ${why}` };
 }
 
 interface Closable {

@@ -18,6 +18,7 @@
 import type { Fault } from "../../client/protocol/codes.ts";
 import { LineFrames } from "../../client/protocol/frames.ts";
 import { CLOSE, type Conversation, type Dialects, type Wire } from "../dialect/conversation.ts";
+import type { Seat } from "../session/session.ts";
 import { GobAnswers, GobRequests, isGob } from "../dialect/legacy.ts";
 import { Connection, type Connections, LAST_WORDS_MS, PIECE_BYTES } from "./connections.ts";
 import {
@@ -101,7 +102,7 @@ class TcpConnection extends Connection implements Wire {
   async serve(): Promise<void> {
     const connections = this.#connections;
     try {
-      connections.turn(() => connections.enter(this, connections.refusalFor(this.peer)));
+      connections.turn(() => connections.accept(this));
       await this.#readToEnd();
       // A peer that has closed only its side still receives the answers that take time.
       await this.conversation.lastAnswers?.();
@@ -122,8 +123,12 @@ class TcpConnection extends Connection implements Wire {
     return this.#written.length * this.#connections.unsentWeight;
   }
 
-  countFor(account: string): Fault | undefined {
-    return this.#connections.countFor(this, account);
+  countFor(account: string, before?: Seat): Fault | undefined {
+    return this.#connections.countFor(this, account, before);
+  }
+
+  keepSeat(account: string, forMs: number): Seat | undefined {
+    return this.#connections.keepSeat(this, account, forMs);
   }
 
   send(frame: string): void {

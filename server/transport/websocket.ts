@@ -27,6 +27,7 @@ import {
   type Converse,
   type Wire,
 } from "../dialect/conversation.ts";
+import type { Seat } from "../session/session.ts";
 import { GobAnswers, readGobRequest } from "../dialect/legacy.ts";
 import { Connection, type Connections, LAST_WORDS_MS, PIECE_BYTES } from "./connections.ts";
 import { writeInPieces } from "./port.ts";
@@ -117,7 +118,7 @@ class WebSocketConnection extends Connection implements Wire {
   /** Adds the connection, and starts to read. */
   begin(early: Uint8Array): void {
     const [socket, connections] = [this.#socket, this.#connections];
-    connections.turn(() => connections.enter(this, connections.refusalFor(this.peer)));
+    connections.turn(() => connections.accept(this));
     let reading = Promise.resolve();
     socket.on("data", (bytes: Uint8Array) => reading = this.#read(bytes));
     socket.on("drain", () => {
@@ -144,8 +145,12 @@ class WebSocketConnection extends Connection implements Wire {
     return (this.#socket.writableLength + this.#writtenLength) * this.#connections.unsentWeight;
   }
 
-  countFor(account: string): Fault | undefined {
-    return this.#connections.countFor(this, account);
+  countFor(account: string, before?: Seat): Fault | undefined {
+    return this.#connections.countFor(this, account, before);
+  }
+
+  keepSeat(account: string, forMs: number): Seat | undefined {
+    return this.#connections.keepSeat(this, account, forMs);
   }
 
   send(frame: string): void {

@@ -208,7 +208,7 @@ rule("[P-41] list goes through the names in order, page by page", async ({ conne
 rule("[P-61] a connection too many is told LIMIT and closed", async ({ connect }) => {
   await connect();
   const peer = await connect({ hello: false });
-  equal((await peer.hear()).error.code, "LIMIT");
+  equal((await peer.ask({ id: 1, op: "hello", version: 1 })).error.code, "LIMIT");
   equal(await peer.hear(), undefined);
 }, ["--connections-max", "1"]);
 

@@ -306,13 +306,12 @@ for (const when of ["before", "after"] as const) {
   });
 }
 
-Deno.test("[P-61] Client says that a limit on connections has kept its resume out", async () => {
+Deno.test("[P-61] Client keeps its lock at a limit on connections, while the dead one still counts", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, ["--connections-per-address-max", "1"]);
   using relay = await Relay.open(daemon.tcpPort);
   await using client = await connect(`distrilock://127.0.0.1:${relay.port}`, { grace: 4_000 });
   const lock = await client.acquire("a");
   relay.freeze();
-  await eventually("it is lost", () => !lock.held);
-  throws(() => lock.assertHeld(), /connectionsPerAddressMax/);
+  equal(await lock.verify(), true);
 });

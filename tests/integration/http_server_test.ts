@@ -16,6 +16,8 @@ import { connectRaw, type Transport, TRANSPORTS } from "../support/raw_peer.ts";
 import { OPCODE, RawWebSocket, webSocketBytes } from "../support/raw_web_socket.ts";
 import { runTool } from "../support/tools.ts";
 
+const HELLO = { id: 1, op: "hello", version: 1 };
+
 /** An HTTP client with a lock, on connections that are new each time. */
 async function lockOverHttp({ httpPort }: Place, name: string) {
   const ask = async (method: string, path: string, { key = "", body = {} } = {}) => {
@@ -93,7 +95,7 @@ Deno.test("[H-23] a daemon that is full tells its health, and renews and release
   await using _two = await connectRaw(daemon, "websocket");
   await using _three = await connectRaw(daemon, "tcp");
   await using fourth = await connectRaw(daemon, "tcp", { hello: false });
-  equal((await fourth.hear()).error.code, "LIMIT");
+  equal((await fourth.ask(HELLO)).error.code, "LIMIT");
   equal((await http.ask("POST", "/v1/locks", { body: { name: "b" } })).status, 429);
   equal((await http.ask("POST", "/v1/locks", { key: "any", body: { name: "b" } })).status, 429);
   equal((await http.ask("UNLOCK", "/terraform/prod", state)).status, 200);
@@ -301,7 +303,7 @@ Deno.test("[P-61] a connection above connectionsPerAddressMax is told so, and cl
     await using first = await connectRaw(daemon, transport);
     await using second = await connectRaw(daemon, transport);
     await using third = await connectRaw(daemon, transport, { hello: false });
-    const refused = await third.hear();
+    const refused = await third.ask(HELLO);
     equal(refused.error.code, "LIMIT");
     ok(refused.error.message.includes("connectionsPerAddressMax"));
     equal(await third.hear(), undefined);
@@ -320,7 +322,7 @@ Deno.test("[P-61] one address leaves room for others also when --connections-max
   await using peers = new AsyncDisposableStack();
   for (let count = 0; count < 6; count++) peers.use(await connectRaw(daemon, "tcp"));
   await using refused = await connectRaw(daemon, "tcp", { hello: false });
-  match((await refused.hear()).error.message, /6 from its address are open/);
+  match((await refused.ask(HELLO)).error.message, /6 from its address are open/);
 });
 
 Deno.test("[H-23] [P-88] an address that has all its connections can renew and check the daemon's health", async () => {
@@ -332,10 +334,71 @@ Deno.test("[H-23] [P-88] an address that has all its connections can renew and c
   using slow = await Deno.connect({ port: daemon.httpPort });
   deepEqual(await Promise.all([1, 2, 3, 4].map(() => http.renew())), [200, 200, 200, 200]);
   await using third = await connectRaw(daemon, "tcp", { hello: false });
-  match((await third.hear()).error.message, /connectionsPerAddressMax/);
+  match((await third.ask(HELLO)).error.message, /connectionsPerAddressMax/);
   equal((await http.ask("POST", "/v1/locks", { body: { name: "b" } })).status, 429);
   await slow.write(new TextEncoder().encode("GET /livez HTTP/1.0\r\n\r\n"));
   match(await readToEnd(slow), /^HTTP\/1.1 200 /);
+});
+
+for (
+  const [limit, seats, flags] of [
+    ["connectionsPerAddressMax", 2, ["--connections-per-address-max", "2"]],
+    ["is connectionsMax", 2, ["--connections-max", "2", "--connections-per-address-max", "9"]],
+    ["share of connectionsMax", 7, ["--connections-max", "8", "--connections-per-address-max", "9"]],
+  ] as const
+) {
+  Deno.test(`[P-61] a session keeps its seat for a resume, and gets no second one (${limit})`, async () => {
+    using directory = temporaryDirectory();
+    const keys = `${directory.path}/keys`;
+    writeAccessKeys(keys, { ana: "read,acquire,admin:*" });
+    await using daemon = await startDaemon(directory.path, [...flags, "--access-keys", keys]);
+    await using stack = new AsyncDisposableStack();
+    const hello = async (transport: Transport, more = {}) => {
+      const peer = stack.use(await connectRaw(daemon, transport, { hello: false }));
+      return { peer, answer: await peer.ask({ ...HELLO, accessKey: testAccessKey("ana"), ...more }) };
+    };
+    const { peer: admin } = await hello("tcp");
+    for (let count = 2; count < seats; count++) await hello("tcp");
+    let holder = await hello("tcp", { grace: 60_000 });
+    const resume = { session: holder.answer.session, secret: holder.answer.secret };
+    await holder.peer.ask({ id: 2, op: "acquire", name: "a" });
+    const breakOff = () => {
+      holder.peer.end();
+      return eventually("it is detached", async () => {
+        return JSON.stringify(await admin.ask({ id: 2, op: "sessions" })).includes("detached");
+      });
+    };
+    let id = 2;
+    for (const transport of TRANSPORTS) {
+      for (const isNoticed of [false, true]) {
+        if (isNoticed) await breakOff();
+        const guess = { id: ++id, resume: { ...resume, secret: "x".repeat(resume.secret.length) } };
+        for (const more of [{}, guess]) {
+          match((await hello(transport, more)).answer.error.message, RegExp(limit));
+        }
+        holder = await hello(transport, { id, resume });
+        equal(holder.answer.locks?.length, 1);
+        match((await hello(transport, { id, resume })).answer.error.message, RegExp(limit));
+      }
+    }
+    // Nothing is kept for one that has nothing to lose.
+    await holder.peer.ask({ id: ++id, op: "release", lock: 2 });
+    await breakOff();
+    equal((await hello("tcp")).answer.ok, true);
+  });
+}
+
+Deno.test("[P-61] a seat is kept for the time of a hello, not for a long grace", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path, ["--connections-max", "1", "--hello-timeout", "1s"]);
+  await using holder = await connectRaw(daemon, "tcp", { hello: false });
+  await holder.ask({ ...HELLO, grace: 600_000 });
+  equal((await holder.ask({ id: 2, op: "acquire", name: "a" })).ok, true);
+  holder.end();
+  await eventually("it is free", async () => {
+    await using next = await connectRaw(daemon, "tcp", { hello: false });
+    return (await next.ask(HELLO)).ok;
+  });
 });
 
 Deno.test("[P-61] one subject has a share of the connections, on every interface", async () => {

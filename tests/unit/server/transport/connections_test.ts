@@ -248,7 +248,9 @@ Deno.test("[P-88] Connections cuts those that are closing before it refuses othe
     connections.enter(closing, index < 5 ? { code: "LIMIT", message: "" } : undefined);
     connections.leave(closing);
   }
-  equal(connections.refusalFor("192.0.2.2"), undefined);
+  const next = { ...connection, peer: "192.0.2.2", heapIndex: -1, flush() {}, cut() {} };
+  connections.accept(next);
+  equal(connections.countFor(next, next.peer), undefined);
   deepEqual(cut, [0]);
 });
 
