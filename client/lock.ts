@@ -173,8 +173,8 @@ export interface Lock extends AsyncDisposable {
    */
   readonly expires: number | undefined;
   /**
-   * The value that the last holder left on the name, read at the grant; undefined: none. For several names:
-   * that of the first.
+   * The value that the last holder left on the name, read at the grant and at each conversion upward;
+   * undefined: none. For several names: that of the first.
    */
   readonly value: ValueBlock | undefined;
   /** The value of each name that has one. */
@@ -196,7 +196,7 @@ export interface Lock extends AsyncDisposable {
    * conversion is refused, times out or is aborted, the old mode is still held. But if the server has not
    * confirmed that in time, or there is no connection, it may still convert the lock: {@link mode} and
    * {@link token} change when it answers. So after a conversion to a weaker mode, count on that one only.
-   * {@link value} is not read again: after NL or CR others may have changed it, so acquire anew to read it.
+   * {@link value} is read again by a conversion upward.
    *
    * ```ts ignore
    * await lock.convert("EX", { wait: 5_000 });
@@ -308,7 +308,7 @@ class SessionLock implements Lock {
   readonly tokens: Map<string, number> = new Map();
   readonly slot: number | undefined;
   readonly slots: Map<number, number> = new Map();
-  readonly values: ReadonlyMap<string, ValueBlock>;
+  readonly values: Map<string, ValueBlock> = new Map();
   readonly guarantee: Guarantee;
   readonly id: number;
   /** During a release: the ends that the server may yet report to have come before it. */
@@ -336,15 +336,14 @@ class SessionLock implements Lock {
     options: AcquireOptions,
     times: Pick<LeaseOptions, "sinceMs" | "askedMs">,
   ) {
-    const all = grant.all ?? [grant];
     this.name = grant.name;
-    for (const { name, token, slot } of all) {
+    for (const { name, token, slot, value } of grant.all ?? [grant]) {
       if (!this.tokens.has(name)) this.tokens.set(name, token);
       if (slot !== undefined) this.slots.set(slot, token);
+      if (value) this.values.set(name, value);
     }
     this.names = [...this.tokens.keys()].filter((name) => !name.endsWith("*"));
     this.slot = grant.slot;
-    this.values = new Map(all.flatMap(({ name, value }) => value === undefined ? [] : [[name, value]]));
     this.guarantee = grant.guarantee;
     this.id = grant.lock;
     this.#mode = grant.mode;
@@ -419,11 +418,13 @@ class SessionLock implements Lock {
     signal?.throwIfAborted();
     this.assertHeld();
     const { requests } = this.#session;
-    const asked = requests.send(
-      "convert",
-      { lock: this.id, mode, wait },
-      (answer) => this.#converted(answer),
-    );
+    const { token } = this;
+    const asked = requests.send("convert", { lock: this.id, mode, wait }, (answer) => {
+      this.#converted(answer);
+      if (answer.token === token) return;
+      if (answer.value) this.values.set(this.name, answer.value);
+      else this.values.delete(this.name);
+    });
     const withdraw = () => requests.withdraw(asked);
     const end = await endOfWait(this.#session, asked, { wait, signal, withdraw });
     if (end === undefined) await keepingAlive(this.#session.clock, this.#heeding(asked.answer));

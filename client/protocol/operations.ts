@@ -195,6 +195,8 @@ export const OPERATIONS = {
       mode: "mode",
       /** A new one after a conversion upward. */
       token: "token",
+      /** What was on the name when that token was given. */
+      value: "valueBlock?",
     },
   },
   /** Renews a lock. */

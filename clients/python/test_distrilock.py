@@ -385,6 +385,15 @@ class ClientTest(unittest.TestCase):
         with self.other.lock("a") as lock:
             self.assertEqual(lock.values, {"a": {"text": "page 7", "valid": True}})
 
+    def test_convert_upward_reads_the_value_again(self) -> None:
+        with self.client.lock("a", mode="NL") as lock:
+            for text, values in ("new", {"a": {"text": "new", "valid": True}}), ("", {}):
+                with self.other.lock("a") as writer:
+                    writer.set_value(text)
+                for mode in "EX", "NL":
+                    lock.convert(mode)
+                    self.assertEqual(lock.values, values)
+
     def test_holder_is_told_that_somebody_waits_and_may_release(self) -> None:
         self.client.acquire("a", on_yield=lambda lock: lock.release())
         with self.other.lock("a", wait=PATIENCE) as lock:

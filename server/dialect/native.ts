@@ -27,7 +27,7 @@ import type {
 import { PROTOCOL_VERSION } from "../../client/protocol/version.ts";
 import { assertNever } from "../base/assert.ts";
 import { epochMsOf } from "../base/clock.ts";
-import type { Granted } from "../lock/commands.ts";
+import type { Converted, Granted } from "../lock/commands.ts";
 import { type Access, isAccess } from "../session/access.ts";
 import type { Administration, AdministrationVerb, Administrator } from "../session/administration.ts";
 import type { Seat, Session, SessionListener } from "../session/session.ts";
@@ -71,7 +71,7 @@ export class NativeConversation implements Conversation, SessionListener {
   #isOver = false;
   #byeAnswered: Promise<void> | undefined;
   /** Grants that wait for a turn to be encoded, and the frames behind them, with the length of those. */
-  readonly #queue: (Granted | string)[] = [];
+  readonly #queue: (Granted | Converted | string)[] = [];
   #queuedLength = 0;
   /** Resolves when the queue is empty; undefined then. */
   #sending: Promise<void> | undefined;
@@ -152,17 +152,19 @@ export class NativeConversation implements Conversation, SessionListener {
 
   hear(effect: Effect | WatchEffect): void {
     if (effect.type === "event") return this.#sendFrame(eventFrame(effect));
-    if (effect.type !== "granted" || !this.#hasToWait(effect)) return this.#sendFrame(this.#encode(effect));
+    const isGrant = effect.type === "granted" || effect.type === "converted";
+    if (!isGrant || !this.#hasToWait(effect)) return this.#sendFrame(this.#encode(effect));
     this.#queue.push(effect);
     // Also to a client that does not read: only what is encoded counts for the limits of output.
     this.#sending ??= this.#wire.inTurns(() => this.#sendQueued());
   }
 
   /** Counts the values of a grant, and returns whether it is queued. */
-  #hasToWait({ fenced }: Granted): boolean {
+  #hasToWait(grant: Granted | Converted): boolean {
     if (this.#sending) return true;
     if (this.#isPaid) return this.#isPaid = false;
     if (this.#wire.unsentBytes === 0) this.#valuesLength = 0;
+    const fenced = grant.type === "granted" ? grant.fenced : [grant];
     for (const { value } of fenced) this.#valuesLength += value?.text.length ?? 0;
     return this.#valuesLength > VALUES_AT_ONCE;
   }
@@ -456,8 +458,8 @@ export function messageOf(
       return { id, ok: false, error: { code, message, blockedBy, cycle, done } };
     }
     case "converted": {
-      const { request: id, lock, mode, token } = effect;
-      return { id, ok: true, lock, mode, token };
+      const { request: id, lock, mode, token, value } = effect;
+      return { id, ok: true, lock, mode, token, value };
     }
     case "renewed": {
       const { request: id, lock, expires, expiresInMs: expiresIn } = effect;

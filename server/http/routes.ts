@@ -289,18 +289,22 @@ async function convert(
   const command = readRest("convert", await request.bodyFields(limits), { lock: 1 });
   const waitMs = readRestWait(command.wait, limits.httpWaitMsMax);
   const sinceMs = clock.now();
-  const { id, session, request: lock } = await findLock(request, locks, waitMs);
+  const held = await findLock(request, locks, waitMs);
+  const { id, session, request: lock } = held;
   const wait = restOfWait(waitMs, clock.now() - sinceMs);
   // Another request of the session may have come since the search.
   session.goOnAs(request.caller);
-  const converted = session.ask("converted", { ...command, lock, wait });
+  const before = session.holding(lock)?.token;
+  const converted = session.ask("converted", { ...command, lock, wait }, ({ mode, token, value }) => {
+    if (token !== before) held.value = value;
+    return { lock: id, mode, token, value: held.value };
+  });
   const conversion = session.lastRequest;
   const withdraw = () => session.cancel(conversion);
   if (request.signal.aborted) withdraw();
   request.signal.addEventListener("abort", withdraw);
   try {
-    const { mode, token } = await request.unlessLeft(converted);
-    return json({ lock: id, mode, token });
+    return json(await request.unlessLeft(converted));
   } finally {
     request.signal.removeEventListener("abort", withdraw);
   }

@@ -179,8 +179,8 @@ export class Answers {
   }
 
   /** Answers the convert with the id `request`: the lock has its new mode. */
-  converted(request: number, { request: { session, id }, mode, token }: Place): void {
-    this.#emit({ type: "converted", session: session.id, request, lock: id, mode, token });
+  converted(request: number, { request: { session, id }, mode, token, value }: Place): void {
+    this.#emit({ type: "converted", session: session.id, request, lock: id, mode, token, value });
   }
 
   /** Tells a holder that `waiter` waits for its lock. */

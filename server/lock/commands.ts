@@ -15,6 +15,7 @@ import type {
   LossReason,
   NameState,
   Party,
+  ValueBlock,
 } from "../../client/protocol/messages.ts";
 import type { Mode } from "../../client/protocol/modes.ts";
 
@@ -177,6 +178,8 @@ export interface Converted extends LockCommand {
   readonly type: "converted";
   readonly mode: Mode;
   readonly token: number;
+  /** What was on the name when that token was given. */
+  readonly value?: ValueBlock | undefined;
 }
 
 /** A lock was renewed. */

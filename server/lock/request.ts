@@ -41,7 +41,7 @@ export type RequestState = "waiting" | "admitting" | "held" | "ended";
 export class Place {
   /** Fencing token; 0 until the claim is granted. */
   token = 0;
-  /** The value block at its grant. */
+  /** The value block at its grant, or at its last conversion upward. */
   value: ValueBlock | undefined = undefined;
   /** Whether its holder has set the value, and may set another one. */
   valueOpen = false;

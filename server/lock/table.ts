@@ -1185,6 +1185,7 @@ export class LockTable {
     if (typeof admission === "object") return this.#answers.refused(request.session.id, id, admission);
     resource.change(place, mode);
     place.token = resource.newestToken(admission);
+    place.value = this.#claims.value(resource.name);
     this.changed(request);
     this.#answers.converted(id, place);
     this.#answers.happened("converted", request);

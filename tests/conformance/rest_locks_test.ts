@@ -226,6 +226,23 @@ testRest("[H-11] a lock from look to release, by its key", async (peer) => {
   deepEqual((await peer.acquire({ name: "a" })).value, { text: "page 7", valid: true });
 });
 
+testRest(
+  "[P-59] a convert upward reads the value again, and one downward keeps what was set",
+  async (peer) => {
+    const { lock, key } = await peer.acquire({ name: "a", mode: "CR" });
+    const writer = await peer.acquire({ name: "a", mode: "PW" });
+    await peer.ask(`PUT /v1/locks/${writer.lock}/value`, { key: writer.key, body: { value: "new" } });
+    for (const [held, mode] of [[writer, "NL"], [{ lock, key }, "EX"]] as const) {
+      const converted = await peer.ask(`POST /v1/locks/${held.lock}/convert`, {
+        key: held.key,
+        body: { mode },
+      });
+      const told = await peer.ask(`GET /v1/locks/${held.lock}`, { key: held.key });
+      deepEqual([converted.body.value?.text, told.body.value?.text], ["new", "new"]);
+    }
+  },
+);
+
 testRest("[H-11] a name in place of the id of a lock is not said to have ended", async (peer) => {
   const { key } = await peer.acquire({ name: "deploy" });
   const answer = await peer.ask("DELETE /v1/locks/deploy", { key });

@@ -252,7 +252,7 @@ export const STORE_SCENARIOS: Readonly<Record<string, string>> = {
     c 1 EX     ->
     b end      -> +c1 "two"?
     c set 1 three -> =c1 set
-    c conv 1 CR as 7 -> ~c7 CR
+    c conv 1 CR as 7 -> ~c7 CR "two"?
     d 1 PR     -> +d1 "three"
     d set 1 no as 8 -> -d8 BAD_REQUEST`,
   "[P-59] an empty value removes the one that was there": `
@@ -285,9 +285,25 @@ export const STORE_SCENARIOS: Readonly<Record<string, string>> = {
     a 1 EX     -> +a1
     a set 1 one -> =a1 set
     a conv 1 PR as 7 -> ~a7 PR
-    a conv 1 EX as 8 -> ~a8 EX
+    a conv 1 EX as 8 -> ~a8 EX "one"
     a off 1    -> =a1
     b 1 EX     -> +b1 "one"`,
+  "[P-59] reads the value again at a conversion upward, whether it waits or not": `
+    a 1 NL     -> +a1
+    b 1 PW     -> +b1
+    b set 1 one -> =b1 set
+    a conv 1 CR as 7 -> ~a7 CR "one"
+    a conv 1 PW as 8 ->
+    b set 1 two -> =b1 set
+    b end      -> ~a8 PW "two"?
+    a conv 1 PW as 8 -> ~a8 PW "two"?
+    a set 1 three -> =a1 set
+    a conv 1 EX as 9 -> ~a9 EX "three"
+    a conv 1 NL as 10 -> ~a10 NL "three"
+    c 1 EX     -> +c1 "three"
+    c set 1    -> =c1 set
+    c off 1    -> =c1
+    a conv 1 PR as 11 -> ~a11 PR`,
   "[P-31] [P-59] releases a lock that is cancelled: its writer has not died": `
     a 1 EX     -> +a1
     a set 1 one -> =a1 set

@@ -315,3 +315,19 @@ Deno.test("[P-61] Client keeps its lock at a limit on connections, while the dea
   relay.freeze();
   equal(await lock.verify(), true);
 });
+
+Deno.test("[P-59] Lock.convert upward reads what was set or removed at another daemon", async () => {
+  using directory = temporaryDirectory();
+  await using one = await startDaemonProcess(directory.path);
+  await using two = await startDaemonProcess(directory.path);
+  await using client = await connect(one.url);
+  await using writer = await connect(two.url);
+  await using lock = await client.acquire("a", { mode: "CR" });
+  for (const text of ["one", "two", undefined]) {
+    await writer.request("a", { mode: "PW" }, (own) => own.setValue(text ?? ""));
+    for (const mode of ["EX", "CR"] as const) {
+      await lock.convert(mode);
+      equal(lock.value?.text, text);
+    }
+  }
+});

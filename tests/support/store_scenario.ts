@@ -84,9 +84,10 @@ async function carryOut(stage: StoreStage, words: string[], tokens: Map<string, 
 function storeWords(effect: StoreEffect): string {
   const { session } = effect;
   switch (effect.type) {
-    case "granted": {
-      const { value } = effect.fenced[0];
-      const plain = `+${session}${effect.request}`;
+    case "granted":
+    case "converted": {
+      const { value } = effect.type === "granted" ? effect.fenced[0] : effect;
+      const plain = effect.type === "granted" ? `+${session}${effect.request}` : inWords(effect);
       return value ? `${plain} "${value.text}"${value.valid ? "" : "?"}` : plain;
     }
     case "refused":

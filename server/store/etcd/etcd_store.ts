@@ -1049,12 +1049,13 @@ export class EtcdStore implements Store {
         },
       });
     }, { fences: true, needsRoom });
+    const block = outcome && !isWeaker ? await this.#blockFor(conversion, outcome) : undefined;
     // A conversion that was refused meanwhile is taken back.
     if (!outcome || (reply.isGiven && !isWeaker)) return;
     const { succeeded, answers, revision } = outcome;
     const [, old, next, queued] = succeeded ? [] : answers;
     const created = succeeded ? revision : next?.entries[0]?.created;
-    if (created !== undefined) return this.#finishConversion(conversion, created, { isWeaker });
+    if (created !== undefined) return this.#finishConversion(conversion, created, { isWeaker, block });
     if (!old?.entries[0]) return this.#endConversion(conversion, notHeld(reply, reply.what));
     if (!queued?.branch?.succeeded) {
       const busy = () => this.#blockedConversion(conversion, "BUSY");
@@ -1076,22 +1077,36 @@ export class EtcdStore implements Store {
     if (created > own.created) this.#finishConversion(conversion, created);
   }
 
-  #finishConversion(conversion: LocalConversion, created: number, { isWeaker = false } = {}): void {
+  /** Resolves to the value block that etcd has answered, when the mirror knows whether its writer lives. */
+  async #blockFor(conversion: LocalConversion, { answers, revision }: Outcome): Promise<string> {
+    const text = answers.at(-1)?.entries[0]?.value ?? "";
+    if (mayBeWritten(parseBlock(text), conversion)) await this.reached(revision, BLOCKER_MS);
+    return text;
+  }
+
+  /** Without `block`, the mirror has the value block. */
+  #finishConversion(conversion: LocalConversion, created: number, { isWeaker, block }: {
+    readonly isWeaker?: boolean;
+    readonly block?: string | undefined;
+  } = {}): void {
     const { lock, mode, reply } = conversion;
     this.#setDue(conversion, Infinity);
     lock.conversion = undefined;
     if (!covers(mode, "PW")) lock.openValue = undefined;
     lock.mode = mode;
     lock.place.created = created;
-    if (!isWeaker) lock.place.token = created;
+    if (!isWeaker) {
+      lock.place.token = created;
+      lock.place.value = this.#mirror.valueFor(lock.place.name, lock, block);
+    }
     this.#giveConverted(lock, reply);
     this.#tellNewHolder(lock);
   }
 
   #giveConverted(lock: LocalRequest, reply: Reply, mode = lock.mode): void {
-    const { session, id, place: { token } } = lock;
+    const { session, id, place: { token, value } } = lock;
     const { request } = reply;
-    this.#give(reply, { type: "converted", session: session.id, request, lock: id, mode, token });
+    this.#give(reply, { type: "converted", session: session.id, request, lock: id, mode, token, value });
   }
 
   #endConversion(conversion: LocalConversion, refusal: Effect): void {
@@ -1123,13 +1138,17 @@ export class EtcdStore implements Store {
     const isOver = () => lock.conversion !== conversion || lock.state === "ended";
     if (isOver()) return false;
     let converted: number | undefined;
+    let block: string | undefined;
     try {
       const outcome = await this.#sessions.decide(lock.session, (guard) => {
         return this.#transactions.withdrawConversion(guard, lock, conversion);
       });
       // It may have succeeded before, which the mirror reports later.
       if (outcome?.succeeded) await this.reached(outcome.revision, 1_000);
-      else converted = outcome?.answers[1]?.entries[0]?.created;
+      else if (outcome) {
+        converted = outcome.answers[1]?.entries[0]?.created;
+        block = await this.#blockFor(conversion, outcome);
+      }
     } catch (error) {
       if (!(error instanceof EtcdFault)) throw error;
       // Only etcd knows which mode the lock has.
@@ -1139,7 +1158,7 @@ export class EtcdStore implements Store {
     if (isOver()) return false;
     const isWeaker = covers(lock.mode, mode);
     if (reply.isGiven && isWeaker === (converted === undefined)) await this.#lower(conversion, converted);
-    else if (converted !== undefined) this.#finishConversion(conversion, converted, { isWeaker });
+    else if (converted !== undefined) this.#finishConversion(conversion, converted, { isWeaker, block });
     else this.#endConversion(conversion, refusal ?? unavailable(reply, reply.what));
     return converted === undefined;
   }

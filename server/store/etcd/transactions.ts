@@ -193,7 +193,8 @@ export class Transactions {
 
   /**
    * Converts a lock to another mode; or queues the conversion with the value `waiting`, if there is one.
-   * Fails with the lock in its old mode, or in the new one that an earlier copy gave it.
+   * Fails with the lock in its old mode, or in the new one that an earlier copy gave it. The last answer is
+   * the value block.
    */
   convert(guard: Guard, lock: RequestKeys, { key, mode, value, isWeaker, mayPass, block, waiting }: {
     /** The key of its wait. */
@@ -227,27 +228,30 @@ export class Transactions {
         remove(hold),
         put(next, JSON.stringify(value), guard.lease),
         ...this.#putBlock(name, block),
+        get(this.#layout.value(name)),
       ],
       otherwise: [
         get(this.#layout.session(guard.session)),
         get(hold),
         get(next),
         ...(queue ? [{ do: "try", txn: queue } as const] : []),
+        get(this.#layout.value(name)),
       ],
     };
   }
 
-  /** Deletes a waiting conversion; or returns the lock in its new mode. */
+  /** Deletes a waiting conversion; or returns the lock in its new mode, and the value block. */
   withdrawConversion(
     guard: Guard,
     lock: RequestKeys,
     { key, mode }: { readonly key: string; readonly mode: Mode },
   ): Transaction {
-    const next = this.#layout.request("h", lock.places[0]?.name ?? "", mode, lock.key);
+    const name = lock.places[0]?.name ?? "";
+    const next = this.#layout.request("h", name, mode, lock.key);
     return {
       when: [this.#guard(guard), present(key)],
       then: [remove(key)],
-      otherwise: [get(this.#layout.session(guard.session)), get(next)],
+      otherwise: [get(this.#layout.session(guard.session)), get(next), get(this.#layout.value(name))],
     };
   }
 

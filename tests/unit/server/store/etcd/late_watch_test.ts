@@ -145,6 +145,18 @@ Deno.test("[P-59] EtcdStore grants the newest value, also when the answer to the
   deepEqual(stage.last.fenced[0].value, { text: "new", valid: true });
 });
 
+for (const answer of ["arrives", "is lost"]) {
+  Deno.test(`[P-59] EtcdStore converts with a value that its daemon has not heard of (the answer ${answer})`, async () => {
+    await using stage = await LateStage.after("a 1 NL -> +a1\nb 1 EX -> +b1");
+    stage.home(B).setValue({ session: B, request: 2, lock: 1, value: "new" }, 0);
+    await stage.release(B, 1);
+    if (answer === "is lost") stage.loseAnswer();
+    deepEqual(await stage.convert(A, 2, "EX"), ["converted a2"]);
+    ok(stage.last?.type === "converted");
+    deepEqual(stage.last.value, { text: "new", valid: true });
+  });
+}
+
 Deno.test("[P-50] EtcdStore tells of locks and waits that began and ended in a compacted part of the history", async () => {
   await using stage = await LateStage.after("a 1 EX z -> +a1\nb 1 EX y -> +b1");
   deepEqual(await stage.acquire(A, 2), ["granted a2"]);
