@@ -124,8 +124,8 @@ async function campaign(
     } catch (error) {
       if (signal.aborted) break;
       // Without a session the client itself decides whether trying again is useless, and then it is closed.
-      const isLasting = error instanceof LockError && LASTING_CODES.has(error.code);
-      if (!(error instanceof LockError) || (isLasting && !(error instanceof ConnectionError))) throw error;
+      const isPassing = error instanceof LockError && !LASTING_CODES.has(error.code);
+      if (!isPassing && !(error instanceof ConnectionError)) throw error;
       await pause(RUNTIME_CLOCK, backoffMs(failures, Math.random()), signal);
     }
   }
@@ -250,8 +250,8 @@ async function leaderNow(client: Client, name: string): Promise<Leader | null | 
     throw error;
   }
   const { held, outsideHolder } = report;
-  const party = [...held, ...outsideHolder ? [outsideHolder] : []].find(({ mode }) => mode === "EX");
-  if (party === undefined) return null;
+  const party = [...held, outsideHolder].find((one) => one?.mode === "EX");
+  if (!party) return null;
   const { client: profile = {}, since, token, reason: value } = party;
   return { client: profile, since, token, value };
 }

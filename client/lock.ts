@@ -357,7 +357,7 @@ class SessionLock implements Lock {
       ttlMs: options.ttl,
       maxHoldMs: options.maxHold,
       renews: options.renew ?? true,
-      renew: () => this.#renew(undefined),
+      renew: () => this.#renew(),
       warn: () => this.warn(),
       confirmedMs: () => this.#session.renewer?.confirmedMs(this.id) ?? -Infinity,
       lose: (reason, cause) => this.#over(reason, cause),
@@ -393,7 +393,7 @@ class SessionLock implements Lock {
 
   get held(): boolean {
     if (this.#held) this.#lease.remainingMs();
-    if (this.#held && this.#sessionMs() === 0) this.lapse(undefined);
+    if (this.#held && this.#sessionMs() === 0) this.lapse();
     return this.#held;
   }
 
@@ -545,7 +545,7 @@ class SessionLock implements Lock {
    * Marks the lock as lost, since the server no longer guarantees it, but may still hold it. It is released
    * when its holder had time to stop.
    */
-  lapse(cause: unknown): void {
+  lapse(cause?: unknown): void {
     if (!this.#held) return;
     this.#over("store", cause);
     this.#stopRelease = this.#session.clock.after(STOP_MS_MAX, () => void this.release());
@@ -647,7 +647,7 @@ class SessionLock implements Lock {
     }
   }
 
-  async #renew(ttl: number | undefined): Promise<void> {
+  async #renew(ttl?: number): Promise<void> {
     const sentMs = this.#session.clock.now();
     const { renewedLifeMs } = this.#lease;
     const asked = this.#lease.renewing(ttl);
@@ -713,6 +713,11 @@ export class Locks {
   /** The number of locks, including those that are being released. */
   get size(): number {
     return this.#locks.size;
+  }
+
+  /** Whether one of them has that id. */
+  has(id: number): boolean {
+    return this.#locks.has(id);
   }
 
   /** Returns the milliseconds until the first of the held locks is lost, unless it is renewed. */
@@ -799,28 +804,20 @@ export class Locks {
   }
 
   /** Compares with what the server still has when the session was resumed: all other locks have ended. */
-  onResumed({ locks: held = [], waiting = [], lost = [] }: HelloAnswer): void {
-    const { requests } = this.session;
-    const living = new Set([...held.map(({ lock }) => lock), ...waiting]);
+  onResumed({ locks: held = [], lost = [] }: HelloAnswer): void {
     const heldById = new Map(held.map((each) => [each.lock, each]));
     for (const [id, lock] of this.#locks) {
-      const isLiving = living.delete(id);
+      const now = heldById.get(id);
       const loss = lost.find(({ lock }) => lock === id);
-      if (!lock.held && loss === undefined) {
+      if (!lock.held && !loss) {
         // Repeats a release that failed; one without an answer was repeated with the other requests.
         void lock.release();
-      } else if (!isLiving) {
+      } else if (!now) {
         lock.lose(loss?.reason ?? "session", { why: loss?.why });
         this.forget(id);
-      }
-      const now = heldById.get(id);
-      if (lock.held && now !== undefined) lock.resumed(now);
+      } else if (lock.held) lock.resumed(now);
     }
-    // Requests that were given up while there was no connection.
-    for (const request of living) {
-      if (!requests.has(request)) requests.ask("cancel", { request }).catch(() => {});
-    }
-    for (const lock of this.#locks.values()) lock.confide();
+    this.forEach((lock) => lock.confide());
   }
 
   /** Calls `run` with each lock. */

@@ -196,7 +196,12 @@ export class Session implements ConnectionListener, LockSession {
   }
 
   abandon(request: number): void {
-    if (this.#end) this.#connection?.send(JSON.stringify({ id: this.#helloId, op: "cancel", request }));
+    if (this.#end) this.#cancel(request);
+  }
+
+  /** Sends a cancel at once, whose answer nobody awaits. */
+  #cancel(request: number): void {
+    this.#connection?.send(JSON.stringify({ id: this.#helloId, op: "cancel", request }));
   }
 
   releaseFailed(lock: Lock, error: LockError): void {
@@ -207,10 +212,10 @@ export class Session implements ConnectionListener, LockSession {
    * Starts a watch; its listener is told all events after the answer. Resolves to the id of the watch.
    * `onBegun` is called when the answer arrives.
    */
-  watch(prefix: string, listener: WatchListener, onBegun: () => void = () => {}): Promise<number> {
+  watch(prefix: string, listener: WatchListener, onBegun?: () => void): Promise<number> {
     return this.requests.send("watch", { prefix }, ({ id }) => {
       this.#watches.set(id, { prefix, listener });
-      onBegun();
+      onBegun?.();
       return id;
     }).answer;
   }
@@ -278,6 +283,8 @@ export class Session implements ConnectionListener, LockSession {
   onMessage(connection: Connection, message: ServerMessage): void {
     if (connection !== this.#connection && connection !== this.#arriving) return;
     if ("push" in message) return this.#onPush(message);
+    // A watch that is sent again after a resume may be refused.
+    if (!message.ok) this.#watches.get(message.id!)?.listener.end(new LockError(message.error));
     if (this.requests.answered(message)) {
       // A server that hears requests asks for no sign of life, and the timers of a hidden tab are late.
       this.#lease?.renewIfDue();
@@ -375,8 +382,14 @@ export class Session implements ConnectionListener, LockSession {
       if (secret !== undefined) this.#identity = { session, secret };
       this.#beginLeases(hello, sentMs);
     } else {
-      // Repeats requests first: a listener that is told of a loss may send new ones, and ids must rise.
-      this.requests.repeat(new Set(hello.waiting), new Set(hello.locks?.map(({ lock }) => lock)));
+      const waiting = new Set(hello.waiting);
+      const held = new Set(hello.locks?.map(({ lock }) => lock));
+      // What was given up without a connection would keep out its own next attempt.
+      for (const id of [...held, ...waiting]) {
+        if (!this.locks.has(id) && !this.requests.has(id)) this.#cancel(id);
+      }
+      // Before a listener is told of a loss: it may send new requests, and ids must rise.
+      this.requests.repeat(waiting, held);
       // Another daemon does not know them, nor does the same one if it was restarted.
       for (const [id, { prefix }] of this.#watches) {
         connection.send(JSON.stringify({ id, op: "watch", prefix }));

@@ -7,7 +7,8 @@
  * OPENING → OPEN    the server answered: from here on a resync reports every gap
  * OPENING → ENDED   it refused, or as below
  * OPEN    → OPEN    the session ended, and the watch started again in the next one: a resync says so
- * OPEN    → ENDED   the consumer left it, its signal was aborted, or the client was closed
+ * OPEN    → ENDED   the consumer left it, its signal was aborted, the client was closed, or the next server
+ *                   refused it
  * ```
  *
  * @module
@@ -255,7 +256,7 @@ export class Watch extends EventStream<WatchedEvent> {
 
   #over(error: LockError): void {
     this.end(error);
-    this.#unlisten();
+    this.leave();
   }
 }
 

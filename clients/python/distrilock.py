@@ -1344,8 +1344,12 @@ class _Session:
         # A request that is sent again under its id is the same request [P-25, P-30, P-42]. But one that waits may
         # be refused at this moment, and a convert would then begin anew.
         again = [request.late_frame() for request in self._requests.values() if request.id not in waiting]
-        self._output = bytearray(b"".join(again))
+        self._output = bytearray()
         lost = {loss["lock"]: _loss(loss) for loss in answer.get("lost", [])}
+        for lock_id in alive - (self._locks.keys() - lost.keys()) - self._requests.keys():
+            # It was given up while the server could not be told, and would keep out its own next attempt.
+            self.put(_Request("cancel", {"request": lock_id}))
+        self._output += b"".join(again)
         for lock_id, known in self._locks.copy().items():
             if lock_id in lost or lock_id not in alive:
                 known._lose(*lost.get(lock_id, ("it ended while there was no connection", True)))
@@ -1360,9 +1364,6 @@ class _Session:
             else:
                 # The daemon answered a convert when it could not reach its store.
                 self.put(_Request("convert", {"lock": held["lock"], "mode": lock.mode}))
-        for lock_id in alive - self._locks.keys() - self._requests.keys():
-            # It was given up while the server could not be told.
-            self.put(_Request("cancel", {"request": lock_id}))
 
     def _come_back(self, error: Exception) -> None:
         """Goes on over another connection within the grace, or ends the session."""

@@ -1612,6 +1612,16 @@ class SeveralDaemonsTest(unittest.TestCase):
                 lock.check()
             self.assertEqual(sorted(two.heard.get() for _ in range(5)), ["bye", "convert", "hello", "release", "who"])
 
+    def test_lock_that_was_given_up_is_cancelled_before_an_acquire_is_repeated(self) -> None:
+        hello = {"guarantee": "quorum", "grace": 60_000, "secret": "x"}
+        held = {"lock": 2, "mode": "EX", "token": 1}
+        with FakeServer(hello) as one, FakeServer({**hello, "locks": [held]}) as two:
+            with distrilock.connect([one.url, two.url]) as client:
+                client.acquire("a").release()
+                one.before["acquire"] = lambda: one.connection.shutdown(socket.SHUT_RDWR)
+                client.acquire("a")
+            self.assertEqual([two.heard.get() for _ in range(3)], ["hello", "cancel", "acquire"])
+
     def test_next_server_is_tried_first_when_one_stands_still(self) -> None:
         with FakeServer({"heartbeatMs": 500}) as one, FakeServer({}) as two:
             # The copy of its port keeps the first one silent, not refusing: it would be waited for 500 s.

@@ -359,13 +359,13 @@ Deno.test("[P-15] [I-4] Client cancels what its resumed session holds or waits f
     waiting: [wait, asked[1].id],
   });
   const { server } = opened.network;
-  // The answer to the other one will come without that.
-  deepEqual(server.take("acquire"), asked[0]);
   for (const request of ids) {
     const cancel = server.take("cancel");
     equal(cancel.request, request);
     server.say({ id: cancel.id, ok: true, request, was: "held" });
   }
+  // The answer to the other one will come without that.
+  deepEqual(server.take("acquire"), asked[0]);
   for (const request of asked) server.grant(request);
   for (const each of acquiring) ok((await each).held);
   equal(server.received.length, 0);
@@ -1719,3 +1719,29 @@ for (const guarantee of ["local", "nfs", "quorum"] as const) {
     });
   }
 }
+
+Deno.test("[P-15] Client cancels a lost lock that a resume lists before it asks for its name again", async () => {
+  const opened = await openGraceful();
+  const lock = await grantedLock(opened, "a", { owner: "me" });
+  opened.server.say({ push: "lost", lock: lock.id, name: "a", token: lock.token, reason: "expired" });
+  void opened.client.acquire("a", { owner: "me" });
+  opened.server.cut();
+  await resumeWith(opened, { locks: [heldBy(lock)] });
+  const { server } = opened.network;
+  deepEqual(server.received.map(({ op }) => op), ["cancel", "acquire"]);
+  equal(server.take("cancel").request, lock.id);
+});
+
+Deno.test("[P-56] Watch throws when it is refused after a resume, and ends", async () => {
+  const opened = await openGraceful();
+  const watch = opened.client.watch("a");
+  opened.server.say({ id: opened.server.take("watch").id, ok: true });
+  await watch.ready;
+  opened.server.cut();
+  await resumeWith(opened, {});
+  const { server } = opened.network;
+  const { id } = server.take("watch");
+  server.refuse(id, "DENIED");
+  await rejects(watch.next(), { name: "LockError", code: "DENIED" });
+  equal(server.take("cancel").request, id);
+});
