@@ -203,10 +203,8 @@ class DutchLocks {
   #clientOf(request: HttpRequest): HttpClient {
     const { sessions, apiKey } = this.#parts;
     const { headers, peer: host } = request;
-    // A GET changes something here, so even links on pages of other sites are refused.
-    const site = headers.get("sec-fetch-site") ?? "none";
-    if (site !== "none" && site !== "same-origin" && !headers.has("origin")) {
-      const message = "Cannot answer a page of another site: its origin is not allowed";
+    if (mayBeForged(headers, { wantsSecret: apiKey !== null })) {
+      const message = "Cannot answer a browser: a page of another site may have made it ask";
       throw new Refusal({ code: "DENIED", message });
     }
     if (apiKey !== null) {
@@ -250,4 +248,19 @@ function readSecondsMs(field: string, text: string): number {
   // As programs print a computed number: 4.999871, 1E-05.
   if (/^\d+(\.\d+)?(e[+-]?\d+)?$/i.test(text)) return Math.round(Number(text) * 1_000);
   throw badRequest(`Cannot read ${field} ${shown(text)}: it is not a number of seconds`);
+}
+
+/** Whether a page of another site may be behind a request. A GET changes something, so links count [D-9]. */
+function mayBeForged(
+  headers: HttpRequest["headers"],
+  { wantsSecret }: { readonly wantsSecret: boolean },
+): boolean {
+  // A prefetch that a page has ordered looks like an address that was typed.
+  if (headers.has("sec-purpose")) return true;
+  // The server has checked it.
+  if (headers.has("origin")) return false;
+  const site = headers.get("sec-fetch-site");
+  if (site) return site !== "none" && site !== "same-origin";
+  // Browsers tell the site only over HTTPS, and to `localhost` or its usual numbers.
+  return !wantsSecret && /AppleWebKit|Gecko\//.test(headers.get("user-agent") ?? "");
 }

@@ -123,6 +123,9 @@ testDutch("[D-9] what a page of another site makes a browser ask takes no lock",
     { "sec-fetch-site": "cross-site", "sec-fetch-mode": "no-cors" },
     { "sec-fetch-site": "cross-site", "sec-fetch-mode": "navigate" },
     { "sec-fetch-site": "same-site", "sec-fetch-mode": "navigate" },
+    { "sec-fetch-site": "none", "sec-fetch-mode": "navigate", "sec-purpose": "prefetch" },
+    { "user-agent": "Mozilla/5.0 (X11) AppleWebKit/537.36 (KHTML, like Gecko) Chrome/156.0.0.0" },
+    { "user-agent": "Mozilla/5.0 (X11; rv:140.0) Gecko/20100101 Firefox/140.0" },
   ];
   for (const headers of foreign) {
     for (const line of ["GET /getLock/a", "GET /getlock?lockname=a"]) {
@@ -132,6 +135,8 @@ testDutch("[D-9] what a page of another site makes a browser ask takes no lock",
   deepEqual((await peer.ask("GET /status")).body.locks, []);
   const own = { "sec-fetch-site": "none", "sec-fetch-mode": "navigate" };
   equal((await peer.ask("GET /getLock/a", { headers: own })).status, 200);
+  const script = { "user-agent": "Mozilla/5.0 (Windows NT 10.0) PowerShell/7.4.0" };
+  equal((await peer.ask("GET /getLock/b", { headers: script })).status, 200);
 });
 
 testDutch("[D-1] no error of the old form could be taken for a key", async (peer) => {
