@@ -384,8 +384,12 @@ export class Daemon {
     if (this.#ports.speaksTls) this.#reloads.add("tls", () => this.#ports.renewCredentials());
     if (!reloadAccessKeys) return;
     this.#reloads.add("access-keys", () => {
-      reloadAccessKeys();
-      this.#connections.turn(() => sessions.endWithdrawn());
+      const hasOtherRules = reloadAccessKeys();
+      this.#connections.turn(() => {
+        sessions.endWithdrawn();
+        // Watches were told nothing of names that they may read now [P-62].
+        if (hasOtherRules) sessions.watches.missed(sessions.clock.now());
+      });
     });
   }
 
@@ -472,7 +476,7 @@ interface OpenedStore {
   /**
    * Throws an AccessKeysFileError, and then keeps the old access keys. Undefined when there is no such file.
    */
-  readonly reloadAccessKeys: (() => void) | undefined;
+  readonly reloadAccessKeys: (() => boolean) | undefined;
   /** Counts the events of locks. */
   readonly locks: LockTally;
   /** Counts the operations of the store. */

@@ -48,8 +48,12 @@ export class AccessKeyGate implements Gate {
     this.load(entries);
   }
 
-  /** Replaces all entries. The caller ends the sessions whose access is over. */
-  load(entries: readonly AccessKeyEntry[]): void {
+  /**
+   * Replaces all entries, and returns whether an access key that stays has other rules. The caller ends the
+   * sessions whose access is over.
+   */
+  load(entries: readonly AccessKeyEntry[]): boolean {
+    const before = this.#entries;
     this.#entries = new Map(
       entries.map((entry) => [entry.digest ? this.#blind(entry.digest) : STRANGER, entry]),
     );
@@ -57,6 +61,9 @@ export class AccessKeyGate implements Gate {
     for (const { subject, expiresWallMs } of this.#entries.values()) {
       this.#lastWallMs.set(subject, Math.max(this.#lastWallMs.get(subject) ?? 0, expiresWallMs));
     }
+    return before.entries().some(([key, { rules }]) => {
+      return JSON.stringify(rules) !== JSON.stringify(this.#entries.get(key)?.rules ?? rules);
+    });
   }
 
   get admitsStrangers(): boolean {
@@ -132,8 +139,11 @@ const GROUP_WRITES = 0o020;
 
 export interface AccessKeysSource {
   readonly gate: AccessKeyGate;
-  /** Reloads the file. Throws an {@link AccessKeysFileError}, and then keeps the old entries. */
-  reload(): void;
+  /**
+   * Reloads the file, see {@link AccessKeyGate.load}. Throws an {@link AccessKeysFileError}, and then keeps
+   * the old entries.
+   */
+  reload(): boolean;
 }
 
 /**

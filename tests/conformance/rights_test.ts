@@ -251,3 +251,16 @@ guarded("[P-84] a file that cannot be used changes nothing", async ({ greet, rep
   equal((await peer.ask({ id: 2, op: "acquire", name: "a/1" })).ok, true);
   equal((await greet("bob")).hello.ok, true);
 });
+
+guarded("[P-62] a watch is told to list again when rules have changed, not at each reload", async (stage) => {
+  await stage.replace({ alice: "read,acquire:*" });
+  const { peer } = await stage.greet("alice");
+  await peer.ask({ id: 2, op: "watch" });
+  await stage.replace({ alice: "read,acquire:*", bob: "read:*" });
+  await peer.say({ id: 3, op: "acquire", name: "a" });
+  deepEqual([await peer.hear(), await peer.hear()].flatMap(({ push }) => push ?? []), ["event"]);
+  for (const rules of ["read:b", "read:*"]) {
+    await stage.replace({ alice: rules });
+    equal((await peer.hear()).push, "resync");
+  }
+});
