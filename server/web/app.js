@@ -239,6 +239,8 @@ class Page {
   #draw() {
     this.#isDrawingSoon = false;
     this.#drawnMs = performance.now();
+    // First, so that a failure below cannot leave "Live" standing.
+    this.#drawState();
     const { phase, prefix, isTruncated, heardMs } = this.#follower;
     const isOld = phase === "stale" || phase === "paused";
     // While the data is old, ages are shown as of its time.
@@ -251,7 +253,6 @@ class Page {
     this.#sessions.show(now, isLoaded);
     const { heldCount: held, waitingCount: waiting } = this.#board;
     this.#numbers.show(isLoaded && !isTruncated ? { held, waiting } : undefined, this.#history);
-    this.#drawState();
     this.#drawDaemon(stuckCount);
   }
 

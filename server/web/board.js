@@ -294,6 +294,8 @@ function giveUp(entry, party) {
 
 /** Shorter waits than this, in milliseconds, are normal, and not shown as a problem. */
 export const STUCK_MS = 3_000;
+/** Number of waiters that are shown behind a blocker. Deeper links of a chain are only counted. */
+export const LINES_MAX = 8;
 
 /**
  * For each mode: those that it keeps out, strongest first ([P-22]), and what a path lock takes below and
@@ -505,17 +507,18 @@ function blame(waits) {
   const best = (/** @type {Wait} */ from, /** @type {Edge[]} */ edges) =>
     edges.find(({ to }) => !to) ?? edges.find(({ isQueued }) => !isQueued) ?? edges[0] ??
       { from, wanted: from.entry, name: from.entry.name, party: undefined };
-  let left = waits;
-  for (let count = 0; count !== left.length; left = left.filter((wait) => !blamed.has(wait))) {
-    count = left.length;
-    for (const wait of left) {
-      const ending = wait.edges.filter(ends);
-      const others = wait.edges.filter((edge) => !ends(edge));
-      if (others.length === 0 || (ending.length > 0 && canSpare(wait, others))) {
-        blamed.set(wait, best(wait, ending));
-      }
+  const behind = Map.groupBy(waits.flatMap(({ edges }) => edges), ({ to }) => to);
+  const pending = new Set(waits);
+  for (const wait of pending) {
+    pending.delete(wait);
+    const ending = wait.edges.filter(ends);
+    const others = wait.edges.filter((edge) => !ends(edge));
+    if (others.length === 0 || (ending.length > 0 && canSpare(wait, others))) {
+      blamed.set(wait, best(wait, ending));
+      for (const { from } of behind.get(wait) ?? []) if (!blamed.has(from)) pending.add(from);
     }
   }
+  const left = waits.filter((wait) => !blamed.has(wait));
   const endless = left.map((wait) => best(wait, wait.edges.filter((edge) => !ends(edge))));
   for (const edge of endless) blamed.set(edge.from, edge);
   return blamed;
@@ -540,13 +543,20 @@ function canSpare({ entry, choices, party: { take = choices } }, edges) {
  */
 function blockerOf(first, behind, circle) {
   let [count, oldestMs] = [0, Infinity];
+  const reached = [...first];
+  for (const { from } of reached) {
+    count += 1 + from.unknown;
+    oldestMs = Math.min(oldestMs, from.party.since);
+    for (const edge of behind.get(from) ?? []) reached.push(edge);
+  }
   /** @param {readonly Edge[]} all @returns {Queue[]} */
-  const queuesOf = (all = []) =>
+  const queuesOf = (all = [], depth = 1) =>
     [...Map.groupBy(all, ({ wanted }) => wanted)].map(([{ name, slots }, edges]) => {
       const unknown = edges.reduce((sum, { from }) => sum + from.unknown, 0);
-      count += edges.length + unknown;
-      oldestMs = edges.reduce((oldest, { from }) => Math.min(oldest, from.party.since), oldestMs);
-      const waits = edges.map(({ from }) => ({ party: from.party, holds: queuesOf(behind.get(from)) }));
+      const waits = edges.map(({ from }) => ({
+        party: from.party,
+        holds: depth < LINES_MAX ? queuesOf(behind.get(from), depth + 1) : [],
+      }));
       return { name, slots, waits, unknown };
     });
   const queues = queuesOf(first);

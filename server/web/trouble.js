@@ -8,7 +8,7 @@
 /** @import { Api } from "./api.js" */
 /** @import { Blocker, Queue } from "./board.js" */
 /** @import { Board } from "./board.js" */
-import { findBlockers, STUCK_MS } from "./board.js";
+import { findBlockers, LINES_MAX, STUCK_MS } from "./board.js";
 import { copies, element, nameButton, part, replaceAll, setText } from "./element.js";
 import {
   clockTime,
@@ -22,10 +22,9 @@ import {
   roughly,
 } from "./words.js";
 
-/** Number of blockers that are shown, of names for each, and of lines for those that wait behind it. */
+/** Number of blockers that are shown, and of names for each. */
 const BLOCKERS_MAX = 3;
 const NAMES_MAX = 3;
-const LINES_MAX = 8;
 /**
  * Waits of this length, in milliseconds, are shown as urgent. Shorter ones may be a queue as it should be.
  */

@@ -321,3 +321,15 @@ Deno.test("findBlockers: a wait for some slots, or some names, is on a circle on
     }
   }
 });
+
+Deno.test("findBlockers: of a long chain or circle all are counted, and the first are listed", () => {
+  const links = Array.from(
+    { length: 10_000 },
+    (_, at) => `n${at}: o${at} < o${at + 1} ${at < 9_999 ? 10 : 50}`,
+  );
+  const chain = findBlockers(boardOf(...links), NOW);
+  deepEqual(told(chain), ["o0 10000: n0(o1n1(o2n2(o3n3(o4n4(o5n5(o6n6(o7n7(o8))))))))"]);
+  equal(chain[0]?.oldestMs, NOW - 50_000);
+  const closed = findBlockers(boardOf(...links, "last: o10000 < o0 5"), NOW);
+  deepEqual(closed.map(({ count, circle }) => [count, circle.length]), [[10_001, 10_001]]);
+});
