@@ -15,7 +15,7 @@ import { isOfSystem } from "../base/system_error.ts";
 import { type Config, configOf, type ReadVariable } from "../config/config.ts";
 import { configOptions } from "../config/options.ts";
 import { examineCluster } from "../doctor/etcd.ts";
-import { examineDirectory, type RivalAnswer } from "../doctor/directory.ts";
+import { examineDirectory, examineLedger, type RivalAnswer } from "../doctor/directory.ts";
 import { type Finding, findingLines, worstOf } from "../doctor/finding.ts";
 import { openCluster } from "../store/etcd/open_store.ts";
 
@@ -58,6 +58,7 @@ function examine({ directory, limits, libc: path }: Config): readonly Finding[] 
   try {
     const wallMs = SYSTEM_CLOCK.wallMs();
     const findings = examineDirectory({ calls: libc, directory, limits, wallMs, rival });
+    if (worstOf(findings) !== "fail") findings.push(...examineLedger(libc, directory, wallMs));
     const text = `${directory} is missing: the daemon will make it`;
     return made.length > 0 ? [{ check: "directory", verdict: "ok", text }, ...findings] : findings;
   } finally {

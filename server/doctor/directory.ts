@@ -9,14 +9,21 @@
  * @module
  */
 import { ERRNO, type ErrnoClass, errnoClass, errnoName, lockRefused } from "../../ffi/errno.ts";
-import { emptyStatus, type FileCalls, LOCK_TO_END, LOCK_UNLOCK, LOCK_WRITE } from "../../ffi/file_calls.ts";
+import {
+  emptyStatus,
+  type FileCalls,
+  LOCK_READ,
+  LOCK_TO_END,
+  LOCK_UNLOCK,
+  LOCK_WRITE,
+} from "../../ffi/file_calls.ts";
 import { descriptorLimit, type KernelTextCalls, type Libc, type LimitCalls } from "../../ffi/libc.ts";
 import { SYSTEM_CLOCK } from "../base/clock.ts";
 import { type Limits, LimitsError, planDescriptors } from "../base/limits.ts";
 import type { Log } from "../base/log.ts";
 import { isOfSystem } from "../base/system_error.ts";
 import { ENDED } from "../store/directory/journal.ts";
-import { CLOCK_START_MS, ledgerClockMs } from "../store/directory/ledger.ts";
+import { CLOCK_START_MS, Ledger, ledgerClockMs, LedgerError } from "../store/directory/ledger.ts";
 import { PRIVATE_DIRECTORY } from "../store/directory/lock_files.ts";
 import { type Mount, mountOf, nfsFacts } from "../store/directory/nfs/mount.ts";
 import { type Finding, findings, sentence } from "./finding.ts";
@@ -124,6 +131,48 @@ export function examineDirectory(options: ExaminationOptions): Finding[] {
     ];
   } finally {
     calls.close(fd);
+  }
+}
+
+/**
+ * Finds why a daemon could not open the ledger, by a dry run of its start. Only `distrilock doctor` needs
+ * this: a daemon learns it from the real one.
+ */
+export function examineLedger(calls: ExaminationCalls, directory: string, wallMs: number): Finding[] {
+  const fd = calls.openForReading(`${directory}/.`);
+  if (fd < 0) return [cannotOpen(directory, -fd)];
+  const files = nfsFacts(calls, fd) ? new DirectFiles(calls) : calls;
+  calls.close(fd);
+  const path = `${directory}/${PRIVATE_DIRECTORY}/ledger`;
+  // Without a lock, one run may read a new ledger both before and after its first write.
+  const fault = findLedgerFault(files, path, wallMs) && findLedgerFault(files, path, wallMs);
+  return fault ? [findings("ledger").fail(fault)] : [];
+}
+
+/** Opens a ledger with calls that create, lock and write nothing. Returns the reason if that fails. */
+function findLedgerFault(files: FileCalls, path: string, wallMs: number): string | undefined {
+  const fd = files.open(path, "existing");
+  if (fd === -ERRNO.ENOENT) return undefined;
+  const dry: FileCalls = {
+    open: () => fd,
+    close: files.close.bind(files),
+    conflicting: files.conflicting.bind(files),
+    status: files.status.bind(files),
+    links: files.links.bind(files),
+    read: files.read.bind(files),
+    write: (_fd, bytes) => bytes.length,
+    sync: () => 0,
+    unlink: () => 0,
+    // Only daemons that have started, and share the directory, count: they have a read lock.
+    tryLock: (_fd, type, start, length) =>
+      type === LOCK_WRITE && files.conflicting(fd, type, start, length) === LOCK_READ ? -ERRNO.EAGAIN : 0,
+  };
+  try {
+    Ledger.open(dry, path, { wallMs: () => wallMs }).close();
+    return undefined;
+  } catch (error) {
+    if (!(error instanceof LedgerError)) throw error;
+    return error.message;
   }
 }
 

@@ -323,6 +323,44 @@ for (const folder of [".distrilock", ".distrilock/ended"]) {
   });
 }
 
+for (
+  const [damage, alone, beside] of [
+    ["true", undefined, undefined],
+    ["rm ledger", undefined, undefined],
+    ["truncate -s 0 ledger", undefined, /floor line is damaged/],
+    ["truncate -s 100 ledger", undefined, /floor line is damaged/],
+    ["truncate -s 10 ledger", /no number in it/, /floor line is damaged/],
+    ["seq 1000 > ledger", /no number in it/, /floor line is damaged/],
+    ["mv ledger other && ln -s other ledger", /ELOOP/, /ELOOP/],
+    ["rm ledger && mkdir ledger", /EISDIR/, /EISDIR/],
+    ["cd .. && mv .distrilock other && touch .distrilock", /ENOTDIR/, /ENOTDIR/],
+  ] as const
+) {
+  Deno.test(`doctor fails if and only if a daemon does not start, after: ${damage}`, async () => {
+    for (const [isUsed, reason] of [[false, alone], [true, beside]] as const) {
+      using directory = temporaryDirectory();
+      const { path } = directory;
+      const serve = async () => await (await startDaemon(path))[Symbol.asyncDispose]();
+      await serve();
+      await using _other = isUsed ? await startDaemonProcess(path) : undefined;
+      ok(new Deno.Command("sh", { args: ["-c", damage], cwd: `${path}/.distrilock` }).outputSync().success);
+      const { code, stdout } = await run(["-A"], ["doctor", "--directory", path]);
+      equal(code, reason ? 1 : 0, stdout);
+      if (reason) match(stdout, reason);
+      await (reason ? rejects(serve) : serve());
+    }
+  });
+}
+
+Deno.test("doctor leaves the ledger as it is, and passes beside a sole daemon", async () => {
+  using directory = temporaryDirectory();
+  await using _daemon = await startDaemonProcess(directory.path, ["--sole"]);
+  const read = () => Deno.readTextFileSync(`${directory.path}/.distrilock/ledger`);
+  const before = read();
+  equal((await run(["-A"], ["doctor", "--directory", directory.path])).code, 0);
+  equal(read(), before);
+});
+
 Deno.test("doctor works under the daemon's permissions, and says what it cannot look at", async () => {
   using directory = temporaryDirectory();
   const { code, stdout } = await run(daemonPermissions(directory.path), [
