@@ -189,6 +189,35 @@ export class Board {
     }
   }
 
+  /**
+   * Returns the `after` of a list that begins at the next name beyond `after` with a detached holder, if any.
+   *
+   * @param {string} after
+   */
+  beforeDetached(after) {
+    let before = after;
+    for (const name of this.names) {
+      if (name <= after) continue;
+      if (hasDetached(this.#entry(name))) return before;
+      before = name;
+    }
+    return undefined;
+  }
+
+  /**
+   * Marks the names with a detached holder that have fewer holders in a page of the list.
+   *
+   * @param {NamePage} page
+   * @param {string} after
+   */
+  doubtReleased({ names, next }, after) {
+    const counts = new Map(names.map(({ name, heldCount }) => [name, heldCount]));
+    for (const [name, entry] of this.#entries) {
+      if (name <= after || (next !== null && name > next) || !hasDetached(entry)) continue;
+      if ((counts.get(name) ?? 0) < entry.heldCount) this.#doubtful.add(name);
+    }
+  }
+
   /** Removes and returns a name that must be requested again; undefined when there is none. */
   takeDoubtful() {
     const [name] = this.#doubtful;
@@ -246,6 +275,11 @@ function idOf({ session, request }) {
 /** @param {Pick<Party, "session" | "request">} party */
 function sameAs({ session, request }) {
   return (/** @type {Party} */ other) => other.session === session && other.request === request;
+}
+
+/** @param {Entry} entry */
+function hasDetached({ held }) {
+  return held.some(({ detachedUntil }) => detachedUntil !== undefined);
 }
 
 /** @param {Entry | NameState} entry */

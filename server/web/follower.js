@@ -28,6 +28,8 @@ const RETRY_MS_LEAST = 500;
 const RETRY_MS_MOST = 8_000;
 /** Maximum of names that one update requests individually. */
 const DOUBTFUL_MAX = 25;
+/** Maximum of names that one update lists to check detached holders. */
+const DETACHED_MAX = 100;
 const STREAM_ENDED = "The daemon ended the stream of events";
 const FAREWELLS = { draining: "The daemon leaves service", closing: "An administrator ended the stream" };
 
@@ -65,6 +67,8 @@ export class Follower {
   /** @type {Promise<void> | undefined} */
   #loading;
   #isLoadWanted = false;
+  /** The name up to which detached holders were checked. */
+  #checkedUpTo = "";
   #farewell = STREAM_ENDED;
 
   /** @param {FollowerOptions} options */
@@ -107,6 +111,8 @@ export class Follower {
     if (!this.#isLoaded || this.phase === "refused" || this.phase === "paused") return;
     const { api, board } = this.#options;
     try {
+      const after = board.beforeDetached(this.#checkedUpTo) ?? board.beforeDetached("");
+      if (after !== undefined) await this.#checkDetached(after);
       board.doubtLeft(api.clock.at(Date.now()));
       let name = board.takeDoubtful();
       if (name === undefined) await api.names({ prefix: this.prefix, after: "", limit: 1 });
@@ -120,6 +126,18 @@ export class Follower {
     } catch (error) {
       this.#failed(error);
     }
+  }
+
+  /**
+   * Checks one page of names: no event tells that the lock of an ended daemon was released at a third one.
+   *
+   * @param {string} after
+   */
+  async #checkDetached(after) {
+    const { api, board } = this.#options;
+    const page = await api.names({ prefix: this.prefix, after, limit: DETACHED_MAX });
+    board.doubtReleased(page, after);
+    this.#checkedUpTo = page.next ?? "";
   }
 
   /** @param {string} name */

@@ -11,6 +11,7 @@ import {
 import { eventually } from "../support/eventually.ts";
 import { graceful } from "../support/graceful.ts";
 import { connectRaw } from "../support/raw_peer.ts";
+import { RestPeer } from "../support/rest_peer.ts";
 import { chromium, Visit, type VisitOptions } from "./visit.ts";
 
 /** What a client may say of itself, and what must stay text. */
@@ -402,6 +403,21 @@ test("breaks a lock whose daemon has ended", async ({ client, directory, visit }
   await seen.page.click("#break-submit");
   await seen.shows("#name-outcome", "Broke 1 lock of invoice/42, held by billing-2");
   ok(await client.tryAcquire("invoice/42"));
+});
+
+test("a lock whose daemon has ended goes when it is released at a third daemon", async ({ directory, visit }) => {
+  await using third = await startDaemonProcess(directory);
+  await using gone = await startDaemonProcess(directory);
+  const take = (name: string) => new RestPeer(gone).acquire({ name, ttl: 600_000 });
+  const { lock, key } = await take("job");
+  await take("kept");
+  gone.kill("SIGKILL");
+  await gone.status;
+  const seen = await visit();
+  await seen.shows("#locks-count", /^2$/);
+  equal((await new RestPeer(third).ask(`DELETE /v1/locks/${lock}`, { key })).status, 200);
+  await seen.shows("#locks-count", /^1$/);
+  await seen.shows(ROWS, /^kept/);
 });
 
 test("what clients say stays text", async ({ daemon, visit }) => {

@@ -101,6 +101,14 @@ Deno.test("Board.doubtLeft: a lock whose daemon has ended stays, and is asked fo
   deepEqual(board.names, ["b"]);
 });
 
+Deno.test("Board.doubtReleased: detached holders are checked page by page, and only missing ones asked for", () => {
+  const left = (name: string) => state(name, [party(1, { detachedUntil: NOW })]);
+  const board = boardWith(state("a", [party(2)]), ...["b", "c", "d", "e"].map(left));
+  deepEqual(["", "bb", "e"].map((after) => board.beforeDetached(after)), ["a", "bb", undefined]);
+  board.doubtReleased({ names: [left("d")], next: "d" }, "b");
+  deepEqual([board.takeDoubtful(), board.takeDoubtful()], ["c", undefined]);
+});
+
 Deno.test("Board.contended: the names that somebody waits for, and the version tells of every change", () => {
   const board = boardWith(state("a", [party(1)], [party(2)]), state("b", [party(3)]));
   const names = () => board.contended(NOW).map(({ name }) => name);
