@@ -100,6 +100,17 @@ export class Api {
     return await this.#ask("v1/status");
   }
 
+  /** Asks whether the check `store` of `/readyz` fails; undefined without an answer. Needs no access key. */
+  async isStoreAway() {
+    try {
+      const response = await fetch(this.#url("readyz", {}), { signal: AbortSignal.timeout(ANSWER_MS_MAX) });
+      return /^\[-\]store /m.test(await response.text());
+    } catch (error) {
+      if (!(error instanceof TypeError || error instanceof DOMException)) throw error;
+      return undefined;
+    }
+  }
+
   /** @returns {Promise<DaemonHistory>} */
   async history() {
     return await this.#ask("v1/history");

@@ -31,6 +31,11 @@ const TYPING_MS = 300;
  */
 const HIDDEN_MS_MAX = 10_000;
 const NOTICE_MS = 15_000;
+/** What is shown in place of "Live" while the daemon answers and its store does not. */
+const STORELESS = /** @type {const} */ ({
+  phase: "storeless",
+  why: "The store does not answer: locks may be refused, and those shown may have ended",
+});
 
 class Page {
   #api = new Api(document.baseURI);
@@ -51,6 +56,7 @@ class Page {
   #history;
   /** A daemon that refuses its status is not asked again: each refusal is a line in its audit log. */
   #isStatusRefused = false;
+  #isStoreAway = false;
   #isLooking = false;
   #isDrawingSoon = false;
   #drawnMs = 0;
@@ -149,6 +155,7 @@ class Page {
       await Promise.all([
         this.#follower.look(),
         this.#lookAtDaemon(),
+        this.#lookAtStore(),
         this.#sessions.look(),
         this.#panel.look(),
       ]);
@@ -156,6 +163,10 @@ class Page {
       this.#isLooking = false;
     }
     this.#drawSoon();
+  }
+
+  async #lookAtStore() {
+    this.#isStoreAway = await this.#api.isStoreAway() ?? this.#isStoreAway;
   }
 
   async #lookAtDaemon() {
@@ -247,7 +258,11 @@ class Page {
     const now = isOld ? this.#api.clock.at(heardMs) : this.#now();
     const search = this.#search.value;
     const isLoaded = phase !== "connecting" && phase !== "refused";
-    const stuckCount = this.#trouble.show({ now, isLoaded: isLoaded && prefix === "" });
+    const stuckCount = this.#trouble.show({
+      now,
+      isLoaded: isLoaded && prefix === "",
+      isStoreAway: this.#isStoreAway,
+    });
     this.#locks.show({ search, now, isLoaded, isTruncated, isPart: prefix !== "" });
     this.#feed.show({ search, nowMs: now });
     this.#sessions.show(now, isLoaded);
@@ -257,7 +272,8 @@ class Page {
   }
 
   #drawState() {
-    const { phase, why, heardMs } = this.#follower;
+    const { heardMs } = this.#follower;
+    const { phase, why } = this.#isStoreAway && this.#follower.phase === "live" ? STORELESS : this.#follower;
     const state = part("state", HTMLElement);
     state.dataset["phase"] = phase;
     document.body.dataset["phase"] = phase;
@@ -267,6 +283,7 @@ class Page {
         connecting: "Connecting",
         live: "Live",
         stale: "Not live",
+        storeless: "No store",
         refused: "No access",
         paused: "Paused",
       }[phase],

@@ -67,13 +67,13 @@ export class Trouble {
   }
 
   /**
-   * @param {{ readonly now: number, readonly isLoaded: boolean }} state
+   * @param {{ readonly now: number, readonly isLoaded: boolean, readonly isStoreAway: boolean }} state
    * @returns {number} how many requests are stuck
    */
-  show({ now, isLoaded }) {
+  show({ now, isLoaded, isStoreAway }) {
     const { size, heldCount, waitingCount } = this.#board;
-    this.#section.hidden = !isLoaded;
     this.#blockers = isLoaded ? findBlockers(this.#board, now) : [];
+    this.#section.hidden = !isLoaded || (isStoreAway && this.#blockers.length === 0);
     setText(this.#command, this.#api.firstLockCommand);
     this.#draw(this.#blockers, now);
     for (const time of this.#list.querySelectorAll("time")) {

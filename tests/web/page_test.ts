@@ -420,6 +420,21 @@ test("a lock whose daemon has ended goes when it is released at a third daemon",
   await seen.shows(ROWS, /^kept/);
 });
 
+test("it does not say that all is well while the store is away", async ({ client, directory, visit }) => {
+  await client.acquire("job");
+  const seen = await visit();
+  await seen.shows("#trouble", "All is well");
+  const ledger = `${directory}/.distrilock/ledger`;
+  Deno.renameSync(ledger, `${ledger}-away`);
+  await seen.shows("#state", "No store");
+  await seen.shows("body", "The store does not answer");
+  equal(await seen.page.isVisible("#well"), false);
+  Deno.renameSync(`${ledger}-away`, ledger);
+  await seen.live();
+  deepEqual([await seen.page.isVisible("#well"), await seen.page.isVisible("#stale")], [true, false]);
+  await seen.check();
+});
+
 test("what clients say stays text", async ({ daemon, visit }) => {
   await using client = await connect(daemon.url, { name: HOSTILE, host: HOSTILE });
   await using waiter = await connect(daemon.url, { name: HOSTILE });

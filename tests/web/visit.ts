@@ -51,7 +51,7 @@ export class Visit {
       const isNetwork = /^Failed to load resource/.test(message.text());
       if (message.type() === "error" && !isNetwork) this.#complaints.push(message.text());
     });
-    const isFile = (url: string) => !new URL(url).pathname.startsWith("/v1/");
+    const isFile = (url: string) => !/^\/(?:v1\/|readyz$)/.test(new URL(url).pathname);
     page.on("requestfailed", (request) => {
       const { errorText } = request.failure() ?? {};
       // What was still on its way when the test loaded the page anew.
