@@ -135,8 +135,12 @@ class Page {
   }
 
   #changed() {
-    const { phase } = this.#follower;
-    if (phase === "live" && this.#phase !== "live") this.#look();
+    const { phase, prefix, isTruncated } = this.#follower;
+    if (phase === "live" && this.#phase !== "live") {
+      this.#look();
+      // A search from before the lists were loaded could not know that they are truncated.
+      if (isTruncated && this.#search.value !== prefix) this.#searched();
+    }
     this.#phase = phase;
     this.#drawSoon();
   }

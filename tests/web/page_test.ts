@@ -327,6 +327,21 @@ test("five thousand locks come by pages, and a search finds one", async ({ clien
   await seen.check();
 });
 
+test("a search in the address finds a name beyond those that the page loads", async ({ client, visit }) => {
+  await client.acquire("zebra");
+  // Lists without a prefix do not get as far as that name.
+  const before = `{
+    const real = fetch;
+    globalThis.fetch = async (url, options) =>
+      url.pathname === "/v1/names" && !url.searchParams.has("prefix")
+        ? Response.json({ names: [], next: url.searchParams.get("after") + "a" })
+        : await real(url, options);
+  }`;
+  const seen = await visit({ hash: "#find=zebra", before });
+  await seen.shows(ROWS, /^zebra/);
+  await seen.check();
+});
+
 test("breaks a lock with the keyboard alone, once its name was typed and a reason given", async ({ client, visit }) => {
   const lock = await client.acquire("invoice/42", { reason: "rebill" });
   const seen = await visit();
