@@ -164,10 +164,10 @@ export class Trouble {
       const { since, keptUntil, reason, labels = {} } = holder;
       const ends = endOf(holder);
       const until = keptUntil && `at least ${clockTime(keptUntil)}, also when its holder is done`;
-      const said = { until, why: reason, where: placeOf(holder), ...labels };
+      const said = { until, why: reason, where: placeOf(holder) };
       facts.push(["since", [clockTime(since), ", ", element("time", { "data-since": since }), " ago"]]);
       if (ends) facts.push(["ends", ["in ", element("time", { "data-until": ends.at }), ends.why]]);
-      for (const [term, text] of Object.entries(said)) {
+      for (const [term, text] of [...Object.entries(said), ...Object.entries(labels)]) {
         if (text) facts.push([term, [element("bdi", {}, text)]]);
       }
     }

@@ -119,6 +119,21 @@ test("of a chain of waits it names at the top who blocks everybody, since when, 
   await seen.check();
 });
 
+test("labels replace no facts of a blocker", async ({ daemon, client, visit }) => {
+  await using other = await connect(daemon.url);
+  await client.acquire("a", {
+    reason: "real",
+    atLeast: 60_000,
+    labels: { until: "x", where: "y", why: "z" },
+  });
+  other.acquire("a").catch(whateverItIs);
+  const seen = await visit();
+  await seen.shows(
+    "#trouble-list dl",
+    /until at least .* why real where app3, pid 4711 until x where y why z$/,
+  );
+});
+
 test("who waits for a name that nobody holds is behind a request for several names", async ({ daemon, client, visit }) => {
   await using both = await connect(daemon.url, { name: "both" });
   await using last = await connect(daemon.url, { name: "last" });
