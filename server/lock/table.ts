@@ -410,6 +410,8 @@ export class LockTable {
     }
     // Downward, or to the same mode: nothing can block that, and the token stays valid.
     if (place.valueOpen && !covers(mode, "PW")) this.#closeValue(place, "released");
+    // After a restart only its own value is known, and this may repeat a conversion upward.
+    if (place.valueOpen) place.value ??= this.#claims.value(place.resource.name);
     const changes = place.mode !== mode;
     if (changes) place.resource.change(place, mode);
     if (changes) this.changed(held);

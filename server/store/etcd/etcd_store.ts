@@ -1104,7 +1104,9 @@ export class EtcdStore implements Store {
   }
 
   #giveConverted(lock: LocalRequest, reply: Reply, mode = lock.mode): void {
-    const { session, id, place: { token, value } } = lock;
+    const { session, id, place, place: { token }, openValue: text } = lock;
+    // After a move only its own value is known, and this may repeat a conversion upward.
+    const value = place.value ?? (text === undefined ? undefined : { text, valid: true });
     const { request } = reply;
     this.#give(reply, { type: "converted", session: session.id, request, lock: id, mode, token, value });
   }

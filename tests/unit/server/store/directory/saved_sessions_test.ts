@@ -3131,6 +3131,22 @@ for (const [kind, saves] of Object.entries(SAVES)) {
   });
 }
 
+onEach("[P-59] a convert that is repeated after a restart has the value that its holder has set", (saves) => {
+  using bench = new StoreBench();
+  const one = bench.daemon(saves);
+  one.grant(1, "PW", GRACED);
+  one.setValue(1, "own", "g");
+  const convert = { session: "g" as SessionId, request: 2, lock: 1, mode: "EX", waitMs: 0 } as const;
+  one.store.convert(convert, bench.nowMs);
+  one.work();
+  one.kill();
+  const other = bench.daemon(saves);
+  deepEqual(other.adopt("g")?.lost, []);
+  other.store.convert(convert, bench.nowMs);
+  other.work();
+  deepEqual(other.effects.find((effect) => effect.type === "converted")?.value, { text: "own", valid: true });
+});
+
 /** The ways in which the acquire 2 of the session g ends. The name "taken" is another's. */
 const ENDS: Readonly<Record<string, (daemon: BenchDaemon, bench: StoreBench) => void>> = {
   released(daemon) {

@@ -303,6 +303,17 @@ Deno.test("[P-59] EtcdStore tells a session that was granted while nobody heard 
   await playOnStores(stage, `a 1 EX -> +a1 "text"`);
 });
 
+Deno.test("[P-59] EtcdStore repeats a conversion after a move with the value that its holder has set", async () => {
+  await using stage = new FakeEtcdStage();
+  const [, two] = openAtFirst(stage);
+  const conversion = `a conv 1 EX as 7 -> ~a7 EX "own"`;
+  await playOnStores(stage, `a 1 PW -> +a1\na set 1 own -> =a1 set\n${conversion}`);
+  ok(await adopt(two, "d1"));
+  await stage.settle();
+  stage.move("a", two);
+  await playOnStores(stage, conversion);
+});
+
 Deno.test("[P-23] [P-35] [P-38] EtcdStore ends holds and waits in their time at a daemon whose clock says another", async () => {
   for (const there of [1, 0]) {
     await using stage = new FakeEtcdStage();
