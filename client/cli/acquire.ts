@@ -289,7 +289,7 @@ function readKey(words: Words): Resume | undefined {
   // Never shows the text itself: even a part of a key is a secret.
   throw new UsageError(
     path === undefined
-      ? "Cannot find the lock: want --key-file PATH, or DISTRILOCK_KEY as distrilock acquire printed it"
+      ? "Cannot find the lock: want --key-file PATH, or DISTRILOCK_KEY exported as distrilock acquire printed it"
       : `Cannot use --key-file ${path}: distrilock acquire did not write it`,
   );
 }
