@@ -46,8 +46,8 @@ export interface Wire {
    * `before`, whose connection the caller has to close. Absent where connections take nothing from others.
    */
   countFor?(account: string, before?: Seat): Fault | undefined;
-  /** Lets a connection that has ended go on counting, for `forMs` and `helloTimeoutMs` at most. */
-  keepSeat?(account: string, forMs: number): Seat | undefined;
+  /** Lets a connection that has ended go on counting, for `helloTimeoutMs` at most. */
+  keepSeat?(account: string): Seat | undefined;
   /** Sends one frame. Does nothing once the connection is closing. */
   send(frame: string): void;
   /**

@@ -139,7 +139,7 @@ export class NativeConversation implements Conversation, SessionListener {
     session.leave(this);
     this.#session = undefined;
     const canLose = session.stage === "detached" && this.#options.sessions.usedBy(session) > 0;
-    session.seat = canLose ? this.#wire.keepSeat?.(session.access.account, session.graceMs) : undefined;
+    session.seat = canLose ? this.#wire.keepSeat?.(session.access.account) : undefined;
   }
 
   get unsentBytes(): number {

@@ -130,7 +130,7 @@ export const METRICS: readonly Metric[] = [
   counters(
     "connections_total",
     "result",
-    "connections that came: taken, refused (connectionsMax, or the daemon stops), failed (say, no descriptor left)",
+    "connections that came: taken, refused (at a limit, after being taken; or the daemon stops), failed (say, no descriptor left)",
     ({ connections: { counts: { taken, refused, failedAccepts } } }) => ({
       taken,
       refused,

@@ -50,6 +50,8 @@ export interface LockTerms {
 /** What counts for the limits on connections: a connection, or the room that is kept for a resume [P-61]. */
 export interface Seat {
   readonly peer: string;
+  /** Gives kept room back. Idempotent. */
+  free?(): void;
 }
 
 /** See the table of `sessions.ts`. */

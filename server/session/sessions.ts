@@ -667,6 +667,7 @@ export class Sessions {
     this.#sessions.delete(session.id);
     this.#disarm(session);
     session.stage = "ended";
+    session.seat?.free?.();
     session.listener = session.seat = undefined;
     session.releasing?.end();
     session.releasing = undefined;

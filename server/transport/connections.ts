@@ -131,9 +131,9 @@ export class Connections {
   /** The number of connections of each subject, and the subject of each of them. */
   readonly #shares: Shares;
   readonly #subjectOf = new Map<Seat, string>();
-  /** The seats that are kept for sessions, and their number at each address. */
-  readonly #kept: Deadlines<KeptSeat>;
-  readonly #keptAt = new Map<string, number>();
+  /** The seats that are kept for sessions, and those of each address. */
+  readonly #kept: Deadlines<Seat & Timed>;
+  readonly #keptAt = new Map<string, Set<Seat>>();
   /** Connections on which much waits to be sent, and the sum of their bytes. */
   readonly #unread = new Map<HttpConnection, { readonly bytes: number; readonly account: string }>();
   #unreadBytes = 0;
@@ -170,7 +170,7 @@ export class Connections {
       return { code: "DRAINING", message: "Cannot take the connection: the daemon leaves service" };
     }
     return this.#isFull
-      ? tooMany(`${this.limits.connectionsMax} are open, which is connectionsMax`)
+      ? tooMany(`${this.limits.connectionsMax} ${openText(this.#kept.size > 0)}, which is connectionsMax`)
       : undefined;
   }
 
@@ -211,26 +211,30 @@ export class Connections {
     // An earlier hello may have counted.
     this.#uncount(connection);
     this.#setSilent(connection, true);
-    const kept = before instanceof KeptSeat && before.heapIndex !== -1 ? before : undefined;
-    const own = before instanceof Connection && this.#open.has(before) ? before : kept;
+    const own = before && this.#isTaken(before) ? before : undefined;
     const refusal = this.#refusalFor(connection.peer, account, own);
     if (refusal) {
       this.counts.refused++;
       return refusal;
     }
-    if (kept) this.#free(kept);
+    own?.free?.();
     this.#countSubject(connection, account);
     this.#setSilent(connection, false);
     return undefined;
   }
 
   /** See `Wire.keepSeat`. */
-  keepSeat({ peer }: Connection, account: string, forMs: number): Seat | undefined {
+  keepSeat({ peer }: Connection, account: string): Seat | undefined {
     // One of many that were cut together ends later: its seat may be taken.
     if (this.refusal || this.#isFullAt(peer)) return undefined;
-    const seat = new KeptSeat(peer, this.#options.clock.now() + Math.min(forMs, this.limits.helloTimeoutMs));
+    const seat: Seat & Timed = {
+      peer,
+      dueMs: this.#options.clock.now() + this.limits.helloTimeoutMs,
+      heapIndex: -1,
+      free: () => this.#free(seat),
+    };
     this.#kept.add(seat);
-    this.#keptAt.set(peer, (this.#keptAt.get(peer) ?? 0) + 1);
+    this.#keptAt.getOrInsertComputed(peer, () => new Set()).add(seat);
     this.#countSubject(seat, account);
     return seat;
   }
@@ -496,11 +500,15 @@ export class Connections {
   #refusalFor(peer: string, account: string, own: Seat | undefined): Fault | undefined {
     if (!own && this.#isFull) return this.refusal;
     if (own?.peer !== peer && this.#isFullAt(peer)) {
-      const open = `${this.limits.connectionsPerAddressMax} from its address are open`;
-      return tooMany(`${open}, which is connectionsPerAddressMax`);
+      const open = `from its address ${openText(this.#keptAt.has(peer))}`;
+      return tooMany(`${this.limits.connectionsPerAddressMax} ${open}, which is connectionsPerAddressMax`);
     }
     const excess = own || account === peer ? undefined : this.#shares.refusal(account);
     return excess === undefined ? undefined : tooMany(excess);
+  }
+
+  #isTaken(seat: Seat): boolean {
+    return seat instanceof Connection ? this.#open.has(seat) : !!this.#keptAt.get(seat.peer)?.has(seat);
   }
 
   /** Whether all seats are taken. Silent connections have none. */
@@ -511,7 +519,8 @@ export class Connections {
   /** The same for the seats of an address. */
   #isFullAt(peer: string): boolean {
     const { count = 0, silent } = this.#addresses.get(peer) ?? {};
-    return count - (silent?.size ?? 0) + (this.#keptAt.get(peer) ?? 0) >=
+    const kept = this.#keptAt.get(peer)?.size ?? 0;
+    return count - (silent?.size ?? 0) + kept >=
       this.limits.connectionsPerAddressMax;
   }
 
@@ -590,12 +599,11 @@ export class Connections {
     this.#shares.add(subject, -1);
   }
 
-  #free(seat: KeptSeat): void {
+  #free(seat: Seat & Timed): void {
     this.#kept.remove(seat);
     this.#uncount(seat);
-    const count = this.#keptAt.get(seat.peer)! - 1;
-    if (count > 0) this.#keptAt.set(seat.peer, count);
-    else this.#keptAt.delete(seat.peer);
+    const seats = this.#keptAt.get(seat.peer);
+    if (seats?.delete(seat) && seats.size === 0) this.#keptAt.delete(seat.peer);
   }
 
   #flush(): void {
@@ -627,11 +635,8 @@ export class Connections {
   }
 }
 
-/** The seat of a connection that has ended, until its session is resumed. */
-class KeptSeat implements Seat, Timed {
-  heapIndex = -1;
-
-  constructor(readonly peer: string, public dueMs: number) {}
+function openText(hasKept: boolean): string {
+  return hasKept ? "are open or kept for a resume" : "are open";
 }
 
 function tooMany(why: string): Fault<"LIMIT"> {

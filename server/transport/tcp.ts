@@ -127,8 +127,8 @@ class TcpConnection extends Connection implements Wire {
     return this.#connections.countFor(this, account, before);
   }
 
-  keepSeat(account: string, forMs: number): Seat | undefined {
-    return this.#connections.keepSeat(this, account, forMs);
+  keepSeat(account: string): Seat | undefined {
+    return this.#connections.keepSeat(this, account);
   }
 
   send(frame: string): void {

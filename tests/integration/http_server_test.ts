@@ -384,6 +384,13 @@ for (
     // Nothing is kept for one that has nothing to lose.
     await holder.peer.ask({ id: ++id, op: "release", lock: 2 });
     await breakOff();
+    holder = await hello("tcp", { grace: 60_000 });
+    equal((await holder.peer.ask({ id: 2, op: "acquire", name: "a" })).ok, true);
+    const kick = (session: string) => admin.ask({ id: 3, op: "kick", session, reason: "gone" });
+    equal((await kick(resume.session)).ok, true);
+    // Nor for one that has ended.
+    await breakOff();
+    equal((await kick(holder.answer.session)).ok, true);
     equal((await hello("tcp")).answer.ok, true);
   });
 }
