@@ -100,7 +100,7 @@ Deno.test("/metrics counts connections and watches that a limit keeps out", asyn
   equal((await first.ask({ id: 2, op: "watch", prefix: "" })).error.code, "LIMIT");
   await using second = await connectRaw(daemon, "tcp");
   await using third = await connectRaw(daemon, "tcp", { hello: false });
-  equal((await third.hear()).error.code, "LIMIT");
+  equal((await third.ask({ id: 1, op: "hello", version: 1 })).error.code, "LIMIT");
   // A scrape may need room as well.
   second.end();
   const samples = await eventually("room for a scrape", async () => {
