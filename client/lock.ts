@@ -418,10 +418,8 @@ class SessionLock implements Lock {
     signal?.throwIfAborted();
     this.assertHeld();
     const { requests } = this.#session;
-    const { token } = this;
     const asked = requests.send("convert", { lock: this.id, mode, wait }, (answer) => {
       this.#converted(answer);
-      if (answer.token === token) return;
       if (answer.value) this.values.set(this.name, answer.value);
       else this.values.delete(this.name);
     });

@@ -195,7 +195,7 @@ export const OPERATIONS = {
       mode: "mode",
       /** A new one after a conversion upward. */
       token: "token",
-      /** What was on the name when that token was given. */
+      /** What was on the name at its last conversion upward, or else at its grant. */
       value: "valueBlock?",
     },
   },

@@ -562,12 +562,10 @@ class Lock:
         nothing was heard of the server may the change still come: `mode` and `token` follow it. So after a
         conversion to a weaker mode, count on that one only. One upward reads `values` again.
         """
-        before = self.token
 
         def done(answer: Message, _sent: float) -> None:
             self.mode, self.tokens[self.name] = answer["mode"], answer["token"]
-            if answer["token"] != before:
-                self.values = {self.name: answer["value"]} if "value" in answer else {}
+            self.values = {self.name: answer["value"]} if "value" in answer else {}
 
         self.check()
         wait = None if wait is None else _seconds("wait", wait)

@@ -9,6 +9,7 @@ import { RegExpRouter } from "hono/router/reg-exp-router";
 import type { Fault } from "../../client/protocol/codes.ts";
 import type { Limits } from "../base/limits.ts";
 import type { Log } from "../base/log.ts";
+import { covers } from "../lock/mode.ts";
 import { type Check, describeChecks, isHealthy } from "../observe/health.ts";
 import { type History, HISTORY_STEP_MS } from "../observe/history.ts";
 import { EXPOSITION_TYPE } from "../observe/metrics.ts";
@@ -294,9 +295,9 @@ async function convert(
   const wait = restOfWait(waitMs, clock.now() - sinceMs);
   // Another request of the session may have come since the search.
   session.goOnAs(request.caller);
-  const before = session.holding(lock)?.token;
+  const before = session.holding(lock)?.mode ?? "NL";
   const converted = session.ask("converted", { ...command, lock, wait }, ({ mode, token, value }) => {
-    if (token !== before) held.value = value;
+    if (!covers(before, mode)) held.value = value;
     return { lock: id, mode, token, value: held.value };
   });
   const conversion = session.lastRequest;

@@ -178,7 +178,7 @@ export interface Converted extends LockCommand {
   readonly type: "converted";
   readonly mode: Mode;
   readonly token: number;
-  /** What was on the name when that token was given. */
+  /** What was on the name at its last conversion upward, or else at its grant. */
   readonly value?: ValueBlock | undefined;
 }
 

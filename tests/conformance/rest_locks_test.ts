@@ -229,10 +229,10 @@ testRest("[H-11] a lock from look to release, by its key", async (peer) => {
 testRest(
   "[P-59] a convert upward reads the value again, and one downward keeps what was set",
   async (peer) => {
-    const { lock, key } = await peer.acquire({ name: "a", mode: "CR" });
     const writer = await peer.acquire({ name: "a", mode: "PW" });
+    const reader = await peer.acquire({ name: "a", mode: "NL" });
     await peer.ask(`PUT /v1/locks/${writer.lock}/value`, { key: writer.key, body: { value: "new" } });
-    for (const [held, mode] of [[writer, "NL"], [{ lock, key }, "EX"]] as const) {
+    for (const [held, mode] of [[writer, "NL"], [reader, "CR"], [reader, "EX"]] as const) {
       const converted = await peer.ask(`POST /v1/locks/${held.lock}/convert`, {
         key: held.key,
         body: { mode },

@@ -331,3 +331,14 @@ Deno.test("[P-59] Lock.convert upward reads what was set or removed at another d
     }
   }
 });
+
+Deno.test("[P-59] Lock.convert from NL to CR reads the value, though the token may stay", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path);
+  await using client = await connect(daemon.url);
+  await using writer = await client.acquire("a", { mode: "PW" });
+  await using lock = await client.acquire("a", { mode: "NL" });
+  await writer.setValue("new");
+  await lock.convert("CR");
+  equal(lock.value?.text, "new");
+});
