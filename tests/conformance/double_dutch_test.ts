@@ -12,10 +12,14 @@ testHttpScenarios("double_dutch.json");
 
 type Daemon = Awaited<ReturnType<typeof startDaemon>>;
 
-function testDutch(name: string, run: (peer: RestPeer, daemon: Daemon) => Promise<void>): void {
+function testDutch(
+  name: string,
+  run: (peer: RestPeer, daemon: Daemon) => Promise<void>,
+  flags: string[] = [],
+): void {
   Deno.test(name, async () => {
     using directory = temporaryDirectory();
-    await using daemon = await startDaemon(directory.path);
+    await using daemon = await startDaemon(directory.path, flags);
     await run(new RestPeer(daemon), daemon);
   });
 }
@@ -239,3 +243,10 @@ testDutch("[D-10] a text is one lock in both forms, in UTF-8 and in Latin-1", as
     await peer.ask(`GET /getLock/${spellings[0]}`);
   }
 });
+
+testDutch("[D-9] a browser that has the API key gets its lock, but not by a prefetch", async (peer) => {
+  const line = "GET /getLock/a?auth=a-long-enough-api-key";
+  const headers = { "user-agent": "Mozilla/5.0 (X11; rv:140.0) Gecko/20100101 Firefox/140.0" };
+  equal((await peer.ask(line, { headers: { ...headers, "sec-purpose": "prefetch" } })).status, 403);
+  equal((await peer.ask(line, { headers })).status, 200);
+}, ["--api-key", "a-long-enough-api-key"]);

@@ -316,6 +316,18 @@ Deno.test("[P-61] Client keeps its lock at a limit on connections, while the dea
   equal(await lock.verify(), true);
 });
 
+Deno.test("[P-61] Client says that a limit on connections has kept its resume out", async () => {
+  using directory = temporaryDirectory();
+  await using home = await startDaemonProcess(directory.path);
+  await using full = await startDaemonProcess(directory.path, ["--connections-per-address-max", "1"]);
+  await using _other = await connect(full.url);
+  await using client = await connect([home.url, full.url], { grace: 4_000 });
+  const lock = await client.acquire("a");
+  home.kill("SIGKILL");
+  await eventually("it is lost", () => !lock.held);
+  throws(() => lock.assertHeld(), /connectionsPerAddressMax/);
+});
+
 Deno.test("[P-59] Lock.convert upward reads what was set or removed at another daemon", async () => {
   using directory = temporaryDirectory();
   await using one = await startDaemonProcess(directory.path);
