@@ -174,7 +174,8 @@ export interface Lock extends AsyncDisposable {
   readonly expires: number | undefined;
   /**
    * The value that the last holder left on the name, read at the grant and at each conversion upward;
-   * undefined: none. For several names: that of the first.
+   * undefined: none. For several names: that of the first. After {@link setValue} do not rely on it until
+   * the next conversion upward.
    */
   readonly value: ValueBlock | undefined;
   /** The value of each name that has one. */
