@@ -49,6 +49,8 @@ export type OnceResult<T> =
 export interface BreakOptions {
   /** The fencing token of the locks to break. */
   readonly token: number;
+  /** The slot whose token it is, since two slots of a name can have the same. Default: any. */
+  readonly slot?: number | undefined;
   /** The reason, which is told to the holders and written to the audit log. */
   readonly reason: string;
 }
@@ -441,8 +443,8 @@ export class Client extends Requester implements AsyncDisposable {
 
   /**
    * Breaks the locks on a name that have this token. Use it when you know that a holder is gone for good.
-   * Take the token from {@link who}, so that a late break hits no later holder. Locks in NL exclude no other
-   * lock, and are not broken.
+   * Take the token, and the slot if there is one, from {@link who}, so that a late break hits no later
+   * holder. Locks in NL exclude no other lock, and are not broken.
    *
    * If the connection is lost before the answer, the request is sent again. A break that had already
    * succeeded is then refused with `NOT_HELD`.
@@ -458,15 +460,15 @@ export class Client extends Requester implements AsyncDisposable {
    * @throws {ConnectionError} when no server could be reached for `connectTimeoutMs`. If the request had been
    *   sent before, the locks may be broken.
    */
-  async break(name: string, { token, reason }: BreakOptions): Promise<readonly Party[]> {
+  async break(name: string, { token, slot, reason }: BreakOptions): Promise<readonly Party[]> {
     const parties: Party[] = [];
-    for (let beganMs;;) {
+    for (let beganMs: number;;) {
       try {
-        const { broken } = await ask(this.#failover, "break", { name, token, reason });
+        const { broken } = await ask(this.#failover, "break", { name, token, slot, reason });
         parties.push(...broken);
-        const firstMs: number = beganMs ??= this.now() ?? 0;
+        beganMs ??= this.now() ?? 0;
         // The oldest go first. Readers that come back get the same token, and would keep this going.
-        if (broken.length < BREAK_LOCKS_MAX || broken.some(({ since }) => since > firstMs)) return parties;
+        if (broken.length < BREAK_LOCKS_MAX || broken.some(({ since }) => since > beganMs)) return parties;
       } catch (error) {
         const isNoneLeft = error instanceof LockError && ["NOT_HELD", "STALE_TOKEN"].includes(error.code);
         if (isNoneLeft && parties.length > 0) return parties;

@@ -65,6 +65,11 @@ const WAIT_OPTIONS: readonly OptionSpec[] = [
 
 const TOKEN_OPTION: OptionSpec = { name: "token", value: "N", help: "the fencing token of the lock" };
 
+const SLOT_OPTION: OptionSpec = {
+  name: "slot",
+  value: "N",
+  help: "the slot whose token it is, since two slots can have the same (any)",
+};
 const WHY_OPTION: OptionSpec = {
   name: "reason",
   value: "TEXT",
@@ -364,7 +369,7 @@ With TEXT: locks NAME in the mode PW, sets the value to TEXT (at most ${VALUE_BY
       `Asks the daemon whether NAME is held with the fencing token N; exit code 0 when it is, 76 when not. Without words it asks about the locks of the distrilock lock that it runs under: a check before a step that cannot be undone.
 
 The answer may be out of date when it arrives: what you write to should check the token.`,
-    options: [TOKEN_OPTION, ...SERVER_OPTIONS],
+    options: [TOKEN_OPTION, SLOT_OPTION, ...SERVER_OPTIONS],
     examples: [
       ["distrilock verify && rm -rf /srv/old", "in a script that distrilock lock runs"],
       ["distrilock verify deploy --token 1805", "is it still that one?"],
@@ -400,7 +405,7 @@ The answer may be out of date when it arrives: what you write to should check th
     summary: "end a lock of another client",
     about:
       "Ends the locks of NAME that have this fencing token, and tells their holders. For a holder that is gone for good (who says: not connected), or has to give way. Take the token from who: if the lock has passed to another holder meanwhile, nothing happens, and the exit code is 76. With -o json it prints whose locks they were.",
-    options: [TOKEN_OPTION, WHY_OPTION, ...ASK_OPTIONS],
+    options: [TOKEN_OPTION, SLOT_OPTION, WHY_OPTION, ...ASK_OPTIONS],
     examples: [["distrilock break deploy --token 1805 --reason 'app3 burnt down'", "see who deploy"]],
     run: breakLock,
   },

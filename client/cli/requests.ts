@@ -4,10 +4,10 @@
  *
  * @module
  */
-import type { Client } from "../client.ts";
+import type { BreakOptions, Client } from "../client.ts";
 import { ConnectionError, LockError } from "../errors.ts";
 import type { ErrorCode } from "../protocol/codes.ts";
-import { VALUE_BYTES_MAX } from "../protocol/limits.ts";
+import { SLOTS_MAX, VALUE_BYTES_MAX } from "../protocol/limits.ts";
 import type { NameReport, Party, SessionState, ValueBlock } from "../protocol/messages.ts";
 import { clientText, textFault } from "../protocol/text.ts";
 import type { WatchedEvent } from "../watch.ts";
@@ -243,6 +243,7 @@ const LOOK_MS = 500;
 interface KnownLock {
   readonly name: string;
   readonly token: number;
+  readonly slot?: number | undefined;
   readonly session?: string | undefined;
 }
 
@@ -259,8 +260,13 @@ async function isHeldAt(servers: Servers, address: URL, lock: KnownLock): Promis
 }
 
 /** Whether a daemon shows a lock as held; undefined: it does not show all holders. */
-async function isHeld(client: Client, { name, token, session }: KnownLock): Promise<boolean | undefined> {
-  const isIt = (party?: Party) => party?.token === token && (session ?? party.session) === party.session;
+async function isHeld(
+  client: Client,
+  { name, token, slot, session }: KnownLock,
+): Promise<boolean | undefined> {
+  const isIt = (party?: Party) =>
+    party?.token === token && (session ?? party.session) === party.session &&
+    (slot === undefined || slot === (party.slot ?? 0));
   for (let looks = 1;; looks++) {
     const { held, heldCount, outside, outsideHolder } = await client.who(name);
     // One of several at another daemon may have left since it was noted.
@@ -285,8 +291,9 @@ function readKnownLocks(
 ): readonly KnownLock[] {
   const [name] = words.operands;
   const token = readToken(words);
-  if (name !== undefined && token !== undefined) return [{ name, token }];
-  if (name !== undefined || token !== undefined) {
+  const slot = readSlot(words);
+  if (name !== undefined && token !== undefined) return [{ name, token, slot }];
+  if ((name ?? token ?? slot) !== undefined) {
     throw new UsageError("Cannot verify: want a NAME and its --token, or neither");
   }
   const { DISTRILOCK_NAME = "", DISTRILOCK_TOKEN = "", DISTRILOCK_SESSION: session } = process.env;
@@ -300,11 +307,11 @@ function readKnownLocks(
 
 /** Breaks the locks of another client. */
 export async function breakLock(words: Words): Promise<void> {
-  const { name, token, reason } = readBreak(words);
+  const { name, ...options } = readBreak(words);
   const broken = await atAnyDaemon(
     words,
     ["NOT_HELD", "STALE_TOKEN"],
-    (client) => client.break(name, { token, reason }),
+    (client) => client.break(name, options),
   );
   for (const { mode, client, session, since } of broken) {
     const at = new Date(since).toISOString();
@@ -346,13 +353,20 @@ async function atAnyDaemon<T>(
  *
  * @throws {UsageError} when one is missing or invalid.
  */
-export function readBreak(words: Words): { name: string; token: number; reason: string } {
+export function readBreak(words: Words): BreakOptions & { name: string } {
   const [name = ""] = words.operands;
   const token = readToken(words);
   if (token === undefined) {
     throw new UsageError(`Cannot break ${name}: want --token N, which distrilock who ${name} tells`);
   }
-  return { name, token, reason: readWhy(words) };
+  return { name, token, slot: readSlot(words), reason: readWhy(words) };
+}
+
+function readSlot(words: Words): number | undefined {
+  const text = words.text("slot");
+  if (text === undefined) return undefined;
+  if (/^\d+$/.test(text) && Number(text) < SLOTS_MAX) return Number(text);
+  throw new UsageError(`Cannot use --slot ${text}: want a number from 0 to ${SLOTS_MAX - 1}`);
 }
 
 function readToken(words: Words): number | undefined {

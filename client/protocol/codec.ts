@@ -308,6 +308,7 @@ const CHECKS = {
   },
   limit: integer(1, LIST_NAMES_MAX),
   slots: integer(1, SLOTS_MAX),
+  slot: integer(0, SLOTS_MAX - 1),
   mode(value, field) {
     const mode = typeof value === "string" ? parseMode(value) : undefined;
     if (mode !== undefined) return mode;

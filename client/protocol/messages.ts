@@ -92,6 +92,7 @@ type NumberWord =
   | "pid"
   | "limit"
   | "slots"
+  | "slot"
   | "wait"
   | "life";
 type TextWord =

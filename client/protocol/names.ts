@@ -35,8 +35,8 @@ const EMPTY = "~";
 export function lockNameFault(name: string): string | undefined {
   if (name.length <= LOCK_NAME_BYTES_MAX && PLAIN_NAME.test(name)) return undefined;
   if (name.length === 0) return "it is empty";
-  if (name.length > LOCK_NAME_BYTES_MAX) return `it is longer than ${LOCK_NAME_BYTES_MAX} bytes`;
-  if (!NAME_CHARACTERS.test(name)) return "it has a character outside A-Z a-z 0-9 . _ - : / @ ~ + =";
+  const fault = lockPrefixFault(name);
+  if (fault) return fault;
   if (name.charCodeAt(0) === 0x2f) return "it begins with /";
   if (name.includes(".") && DOT_SEGMENT.test(name)) return "it has a . or .. segment";
   return undefined;

@@ -238,6 +238,8 @@ export const OPERATIONS = {
     fields: {
       name: "name",
       token: "id",
+      /** The slot whose token it is; absent: any. */
+      slot: "slot?",
       /** The reason for the holder and the audit log. */
       reason: "reason",
     },

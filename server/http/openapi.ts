@@ -309,6 +309,7 @@ const ASKED: Schemas = {
   },
   value: { type: "string", maxLength: VALUE_BYTES_MAX },
   slots: { type: "integer", minimum: 1, maximum: SLOTS_MAX },
+  slot: { type: "integer", minimum: 0, maximum: SLOTS_MAX - 1 },
   id: { ...TOKEN, minimum: 1 },
   session: TEXT,
 };

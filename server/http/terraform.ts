@@ -100,7 +100,8 @@ async function forceUnlock(
     const whose = id === undefined ? "" : ` with the ID ${JSON.stringify(id)}`;
     throw new Refusal({ code: "NOT_HELD", message: `Cannot unlock ${name}: nobody here holds it${whose}` });
   }
-  await askOnce(parts, client, "broken", { op: "break", name, token: holder.token, reason: "force-unlock" });
+  const { token, slot } = holder;
+  await askOnce(parts, client, "broken", { op: "break", name, token, slot, reason: "force-unlock" });
 }
 
 /**

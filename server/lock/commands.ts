@@ -133,6 +133,8 @@ export interface Break extends Command {
   readonly name: string;
   /** The fencing token of the lock to break, so that a later one is not hit by mistake. */
   readonly token: number;
+  /** The slot whose token it is; absent: any. */
+  readonly slot?: number | undefined;
   /** The reason, for the holder and the audit log. */
   readonly reason: string;
 }

@@ -7,7 +7,7 @@
  */
 import type { Fault } from "../../client/protocol/codes.ts";
 import { BREAK_LOCKS_MAX, SLOTS_MAX } from "../../client/protocol/limits.ts";
-import type { Acquire } from "./commands.ts";
+import type { Acquire, Break } from "./commands.ts";
 import type { LockRequest, Place } from "./request.ts";
 import type { Resource } from "./resource.ts";
 
@@ -75,20 +75,30 @@ export function refuseSlots(
   return undefined;
 }
 
+/** Whether a name stands for that slot. Without a number every one does. */
+export function isInSlot(name: string, slot: number | undefined): boolean {
+  return slot === undefined || slot === slotOf(name);
+}
+
+/** Describes what a break is to end, for a sentence: `a with token 7`, or `slot 1 of a with token 7`. */
+export function breakText({ name, token, slot }: Break): string {
+  return `${slot === undefined ? "" : `slot ${slot} of `}${name} with token ${token}`;
+}
+
 /**
  * Returns the locks that a break ends, one place of each, and a holder with another token. Locks in NL are
  * skipped: they exclude no other lock, and only share the token of those beside them.
  */
 export function toBreak(
   resources: ReadonlyMap<string, Resource>,
-  name: string,
-  token: number,
+  { name, token, slot }: Break,
 ): { readonly meant: readonly Place[]; readonly other: Place | undefined } {
   // A lock of several slots may have the same token in each.
   const meant = new Map<LockRequest, Place>();
   let other: Place | undefined;
-  for (const { held } of resourcesOf(resources, name)) {
-    for (const place of held) {
+  for (const resource of resourcesOf(resources, name)) {
+    if (!isInSlot(resource.name, slot)) continue;
+    for (const place of resource.held) {
       if (meant.size === BREAK_LOCKS_MAX) break;
       if (place.request.state !== "held" || place.orphan || place.mode === "NL") continue;
       if (place.token === token) meant.set(place.request, place);

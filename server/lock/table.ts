@@ -62,7 +62,7 @@ import {
   WARNING_SHARE,
 } from "./request.ts";
 import { Resource } from "./resource.ts";
-import { refuseSlots, toBreak, withoutSlot } from "./slots.ts";
+import { breakText, refuseSlots, toBreak, withoutSlot } from "./slots.ts";
 import { findCycle, findCycleThrough } from "./wait_graph.ts";
 
 /** Options of a lock table. */
@@ -506,14 +506,14 @@ export class LockTable {
    * @param left Who had the locks of dead daemons that were broken too, or why that failed.
    */
   break(command: Break, now: number, left: readonly Party[] | Fault = []): void {
-    const { session, request, name, token, reason } = command;
-    const { meant, other } = toBreak(this.resources, name, token);
+    const { session, request, name, slot = 0, reason } = command;
+    const { meant, other } = toBreak(this.resources, command);
     if ("code" in left) return this.#answers.refused(session, request, left);
     if (meant.length + left.length === 0) {
       const [code, state] = !other
-        ? ["NOT_HELD", outsideText(this.#claims.outsideHolder(name))] as const
+        ? ["NOT_HELD", outsideText(slot > 0 ? undefined : this.#claims.outsideHolder(name))] as const
         : ["STALE_TOKEN", `it is held with token ${other.token}`] as const;
-      const message = `Cannot break ${name} with token ${token}: ${state}`;
+      const message = `Cannot break ${breakText(command)}: ${state}`;
       return this.#answers.refused(session, request, { code, message });
     }
     const parties = meant.map((place) => partyOf(place, this.#epochMs()));

@@ -179,9 +179,9 @@ export class Session implements Timed {
       }
     } else if ("name" in command) denied = denial(access, { right, name: command.name, cannot });
     if (command.op === "break") {
-      const { id: request, name, token, reason } = command;
+      const { id: request, name, token, slot, reason } = command;
       const asker = { session: this.id, request, subject: access.subject, client: this.client };
-      this.#sessions.audit(denied ? "denied.break" : "lock.break", { ...asker, name, token, reason });
+      this.#sessions.audit(denied ? "denied.break" : "lock.break", { ...asker, name, token, slot, reason });
     }
     return denied;
   }
@@ -250,8 +250,8 @@ export class Session implements Timed {
       case "cancel":
         return this.#cancel(request, command.request, now);
       case "break": {
-        const { name, token, reason } = command;
-        return store.break({ session, request, name, token, reason }, now);
+        const { name, token, slot, reason } = command;
+        return store.break({ session, request, name, token, slot, reason }, now);
       }
       case "who":
         return store.who(session, request, command.name, now);

@@ -117,7 +117,7 @@ export class Api {
   }
 
   /**
-   * @param {{ readonly name: string, readonly token: number, readonly reason: string }} body
+   * @param {Readonly<{ name: string, token: number, slot: number | undefined, reason: string }>} body
    * @returns {Promise<{ readonly broken: readonly Party[] }>}
    */
   async breakLock(body) {

@@ -141,13 +141,13 @@ export class BreakDialog {
   async #confirm() {
     const breakable = this.#breakable;
     if (!breakable || this.#submit.disabled) return;
-    const { name, token } = breakable;
+    const { name, token, holders: [first] } = breakable;
     const reason = this.#reason.value.trim();
     if (this.#name.value !== name) return this.#fail("That is not the name of the lock", this.#name);
     if (reason === "") return this.#fail("Say why, for whoever loses the lock", this.#reason);
     this.#submit.disabled = true;
     try {
-      const { broken } = await this.#api.breakLock({ name, token, reason });
+      const { broken } = await this.#api.breakLock({ name, token, slot: first?.slot, reason });
       const holders = broken.map(nameAndHostOf).slice(0, HOLDERS_MAX).join(", ");
       this.#dialog.close();
       this.#onDone(`Broke ${plural(broken.length, "lock")} of ${name}, held by ${holders}`);

@@ -25,7 +25,7 @@ const PARTIES_MAX = 100;
 
 /**
  * @typedef {{ readonly name: string, readonly token: number, readonly holders: readonly Party[] }} Breakable
- *   Locks of a name that share a token.
+ *   Locks of a name that share a token, and their slot if it has slots.
  */
 
 export class NamePanel {
@@ -121,8 +121,8 @@ export class NamePanel {
 
   /** @param {NameReport} state */
   #sections({ name, held, waiting, heldCount, waitingCount, slots, outside, outsideHolder, paths = [] }) {
-    const byToken = Map.groupBy(held, ({ token = 0 }) => token);
-    const cards = [...byToken].map(([token, holders]) => this.#heldCard({ name, token, holders }));
+    const groups = [...Map.groupBy(held, ({ slot, token }) => slot ?? token).values()];
+    const cards = groups.map((holders) => this.#heldCard({ name, token: holders[0]?.token ?? 0, holders }));
     const other = outsideHolder
       ? [nameOf(outsideHolder), placeOf(outsideHolder)].filter(Boolean).join(", ")
       : "another process";
@@ -168,7 +168,8 @@ export class NamePanel {
 
   /** @param {Breakable} breakable */
   #heldCard({ name, token, holders }) {
-    const button = element("button", { type: "button", class: "danger", "data-key": token }, "Break…");
+    const key = `${token}.${holders[0]?.slot ?? 0}`;
+    const button = element("button", { type: "button", class: "danger", "data-key": key }, "Break…");
     button.addEventListener("click", () => this.#onBreak({ name, token, holders }));
     return element(
       "article",

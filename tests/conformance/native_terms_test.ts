@@ -279,6 +279,18 @@ rule("[P-104] a slot has its number and token, and others see who has which", as
   deepEqual((await one.ask({ id: 7, op: "who", name: "api" })).heldCount, 1, "it was one lock of two slots");
 });
 
+onBothStores("[P-44] [P-104] a break with a slot ends no holder of another", async (one) => {
+  const { token } = await one.ask({ id: 2, op: "acquire", name: "api", slots: 3 });
+  const second = await one.ask({ id: 3, op: "acquire", name: "api", slots: 3 });
+  const breakIn = (slot: number) => one.ask({ id: 4, op: "break", name: "api", token, slot, reason: "test" });
+  const { code, message } = (await breakIn(1)).error;
+  equal(code, "STALE_TOKEN");
+  equal(message, `Cannot break slot 1 of api with token ${token}: it is held with token ${second.token}`);
+  equal((await breakIn(2)).error.code, "NOT_HELD");
+  equal((await breakIn(64)).error.code, "BAD_REQUEST");
+  deepEqual((await breakIn(0)).broken.map(({ request }: { request: number }) => request), [2]);
+});
+
 rule(
   "[P-104] [P-105] wishes for slots and names that make no sense are refused by name",
   async ({ connect }) => {

@@ -72,6 +72,19 @@ Deno.test("verify tells whether a lock is still the one that it was", async () =
   deepEqual([await under(client.session), await under("another")], [0, 76]);
 });
 
+Deno.test("[P-104] verify and break with --slot do not take the token of another slot", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path);
+  await using client = await connect(daemon.url);
+  const { token } = await client.acquire("api", { slots: 2 });
+  for (const words of [["verify"], ["break", "--reason=test"]]) {
+    for (const [slot, code] of [["1", 76], ["64", 64], ["0", 0]] as const) {
+      const run = await runCommand(daemon.url, [...words, "api", `--token=${token}`, `--slot=${slot}`]);
+      equal(run.code, code, run.errors);
+    }
+  }
+});
+
 Deno.test("break, kick and drain tell what they did in every form", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);

@@ -418,6 +418,24 @@ test("a break does not hit whoever holds the lock by then", async ({ client, vis
   ok(await second.verify());
 });
 
+test("[P-104] a break does not hit another slot with the same token", async ({ client, visit }) => {
+  const take = () => client.acquire("api", { slots: 2 });
+  let first = await take();
+  const second = await take();
+  while (first.token < second.token) {
+    await first.release();
+    first = await take();
+  }
+  equal(first.token, second.token);
+  const seen = await visit({ hash: "#lock=api" });
+  await seen.page.locator("#name-body button").first().click();
+  await seen.page.fill("#break-name", "api");
+  await seen.page.fill("#break-reason", "stuck");
+  await seen.page.click("#break-submit");
+  await seen.shows("#name-outcome", "Broke 1 lock of api");
+  deepEqual([await first.verify(), await second.verify()], [false, true]);
+});
+
 test("breaks a lock whose daemon has ended", async ({ client, directory, visit }) => {
   const gone = await startDaemonProcess(directory);
   const holder = await connect(gone.url, { name: "billing-2", grace: 60_000, reconnect: false });

@@ -529,14 +529,14 @@ export class LocalClaims implements Claims {
     return this.outside(name).holder;
   }
 
-  break({ name, token, reason: why }: Break, now: number, done: OnBroken): void {
+  break({ name, token, slot, reason: why }: Break, now: number, done: OnBroken): void {
     const free = ({ name: each }: { readonly name: string }) => {
       const { mode, fault } = this.outside(each);
       const file = this.#files.get(each);
       if (file && mode !== null) file.leaveUntilMs = 0;
       return fault ?? mode !== null;
     };
-    done(this.#marks.runs.break?.({ name, token, why }, free) ?? [], now);
+    done(this.#marks.runs.break?.({ name, token, slot, why }, free) ?? [], now);
   }
 
   /**

@@ -259,7 +259,7 @@ export class DirectoryStore extends LockTable implements Store {
 
   override break(command: Break, now: number): void {
     // The break of a lock that is held here neither waits for the file server, nor fails with the journals.
-    const isHere = toBreak(this.resources, command.name, command.token).meant.length > 0;
+    const isHere = toBreak(this.resources, command).meant.length > 0;
     if (isHere && this.guarantee === "nfs") return super.break(command, now);
     this.#arbiter.break(command, now, (left, then) => {
       super.break(command, then, isHere && "code" in left ? [] : left);

@@ -87,6 +87,8 @@ export const NOTHING_LEFT: Left = { mode: "NL", forMs: 0, deadForMs: 0 };
 export interface Breaking {
   readonly name: string;
   readonly token: number;
+  /** A slot of the name, not of the marks; undefined: any. */
+  readonly slot: number | undefined;
   readonly why: string;
 }
 

@@ -39,7 +39,7 @@ import type { Acquire } from "../../lock/commands.ts";
 import { distinct, partyOf } from "../../lock/answers.ts";
 import type { Continued } from "../../lock/table.ts";
 import { MODE_BIT, union } from "../../lock/mode.ts";
-import { withoutSlot } from "../../lock/slots.ts";
+import { isInSlot, withoutSlot } from "../../lock/slots.ts";
 import type { LeftName, LeftNames } from "../store.ts";
 import { type Breaking, type Left, newRun, NOTHING_LEFT } from "./grace_marks.ts";
 import { tryFor } from "./ledger.ts";
@@ -804,7 +804,7 @@ export class Journals implements SessionJournals {
    * it, and then it is left out.
    */
   break(
-    { name, token, why }: Breaking,
+    { name, token, slot, why }: Breaking,
     free: (place: SavedPlace, lock: SavedRequest, run: number | undefined) => boolean | Fault,
   ): Party[] | Fault {
     const refusal = (state: string): Fault => {
@@ -817,7 +817,7 @@ export class Journals implements SessionJournals {
     for (const journal of journals) {
       const isRead = this.#whileTaking(journal, (write) => {
         for (const [place, found] of locksOn(journal, name)) {
-          if (fault || place.token !== token || place.mode === "NL") continue;
+          if (fault || place.token !== token || place.mode === "NL" || !isInSlot(place.name, slot)) continue;
           const freed = free(place, found.saved, journal.run?.run);
           if (typeof freed === "object") fault = freed;
           if (freed !== true) continue;

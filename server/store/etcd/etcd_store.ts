@@ -81,7 +81,7 @@ import {
   type Waiter,
 } from "../../lock/request.ts";
 import { Resource } from "../../lock/resource.ts";
-import { refuseSlots, toBreak, withoutSlot } from "../../lock/slots.ts";
+import { breakText, refuseSlots, toBreak, withoutSlot } from "../../lock/slots.ts";
 import { type Cycle, findCycle } from "../../lock/wait_graph.ts";
 import {
   type Adopted,
@@ -930,10 +930,10 @@ export class EtcdStore implements Store {
     readonly tried: TriedBreaks;
     readonly isWanted: () => boolean;
   }): Promise<Effect | undefined> {
-    const { session, request, name, token } = command;
+    const { session, request } = command;
     await this.#catchUp();
     // Thousands of breaks may have waited for the same write, and their name may have thousands of holders.
-    const scan = () => Promise.resolve(isWanted() && toBreak(this.#mirror.resources, name, token));
+    const scan = () => Promise.resolve(isWanted() && toBreak(this.#mirror.resources, command));
     const found = await this.#breakTurns.run(scan, caller);
     if (!found) return undefined;
     const { meant, other } = found;
@@ -960,7 +960,7 @@ export class EtcdStore implements Store {
       .map(([, { party }]) => party);
     if (parties.length > 0) return { type: "broken", session, request, parties };
     const state = other ? `it is held with token ${other.token}` : "nobody holds it";
-    const message = `Cannot break ${name} with token ${token}: ${state}`;
+    const message = `Cannot break ${breakText(command)}: ${state}`;
     return refused(command, other ? "STALE_TOKEN" : "NOT_HELD", message);
   }
 

@@ -14,6 +14,7 @@ import type { Mode } from "../../../../client/protocol/modes.ts";
 import { assert } from "../../../base/assert.ts";
 import type { Clock } from "../../../base/clock.ts";
 import type { LeftNames } from "../../store.ts";
+import type { Breaking } from "../grace_marks.ts";
 import type { Asker, Entry, TakenSession, Weights } from "../journal.ts";
 import { fnv1a } from "../record.ts";
 
@@ -70,7 +71,7 @@ export type Operation =
   /** Check that the name is held in that mode, and that the token is still valid. */
   | { readonly op: "verify"; readonly name: string; readonly mode: Mode; readonly token: number }
   /** End the EX locks with this token that only grace marks keep. */
-  | { readonly op: "break"; readonly name: string; readonly token: number; readonly why: string }
+  | { readonly op: "break" } & Breaking
   /** Read the locks of others. */
   | { readonly op: "look"; readonly name: string }
   /** Write the entry of this daemon into the roster, and read those of others. */

@@ -269,7 +269,7 @@ export class ClaimHost {
   }
 
   #break(breaking: Breaking, now: number): readonly Party[] | Fault {
-    const { name, token } = breaking;
+    const { name, token, slot = 0 } = breaking;
     const broken = this.#journals.break(breaking, (meant, { places }, run) => {
       if (meant.mode !== "EX") return false;
       let isFreed = false;
@@ -280,7 +280,7 @@ export class ClaimHost {
       }
       return isFreed;
     });
-    if ("code" in broken || broken.length > 0) return broken;
+    if ("code" in broken || broken.length > 0 || slot > 0) return broken;
     // No journal has a lock that its daemon lost, or granted just before its death.
     const { holder, fault } = this.#claims.outside(name);
     if (holder?.token !== token) return fault ?? [];

@@ -583,10 +583,10 @@ export class NfsClaims implements Arbiter {
     }
   }
 
-  break({ session, name, token, reason: why }: Break, now: number, done: OnBroken): void {
+  break({ session, name, token, slot, reason: why }: Break, now: number, done: OnBroken): void {
     const message = `Cannot break ${name} now: the file server does not answer; it may still be broken`;
     const finish = this.#ask(now, done, { code: "STORE_UNAVAILABLE", message });
-    this.#lanes.send(COMMON_LANE, { op: "break", name, token, why }, (answer, then) => {
+    this.#lanes.send(COMMON_LANE, { op: "break", name, token, slot, why }, (answer, then) => {
       if (answer.type === "broken") finish(answer.left, then);
     }, this.#impatient(this.#host.askerOf(session) ?? NOBODY, now));
   }

@@ -15,7 +15,8 @@ function plan(words: readonly string[]) {
 }
 
 Deno.test("readBreak reads a name, a token and a reason", () => {
-  deepEqual(plan(["a/b", "--token", "9007199254740991", "--reason", "host is gone"]), {
+  deepEqual(plan(["a/b", "--token", "9007199254740991", "--slot=63", "--reason", "host is gone"]), {
+    slot: 63,
     name: "a/b",
     token: Number.MAX_SAFE_INTEGER,
     reason: "host is gone",

@@ -1437,9 +1437,10 @@ Deno.test("[P-56] a watch tells of the break of a lock whose client has not come
 });
 
 /** Breaks a lock. Returns the sessions that had it, or the code of the refusal. */
-function broke(bench: StoreBench, daemon: BenchDaemon, name: string, token: number): unknown {
+function broke(bench: StoreBench, daemon: BenchDaemon, name: string, token: number, slot?: number): unknown {
   const from = daemon.effects.length;
-  daemon.store.break({ session: "s" as SessionId, request: 99, name, token, reason: "gone" }, bench.nowMs);
+  const session = "s" as SessionId;
+  daemon.store.break({ session, request: 99, name, token, slot, reason: "gone" }, bench.nowMs);
   daemon.work();
   const answer = () =>
     daemon.effects.slice(from).find((one) => one.type === "broken" || one.type === "refused");
@@ -1726,6 +1727,16 @@ onEach("[P-40] [H-53] who has a lock with a long grace is known though its daemo
   other.work();
   const answer = other.effects.pop();
   equal(answer?.type === "described" && answer.outsideHolder?.token, token);
+});
+
+onEach("[P-44] [P-104] a break with a slot ends no lock that a dead daemon left in another", (saves) => {
+  using bench = new StoreBench();
+  const [one, other] = [bench.daemon(saves), bench.daemon(saves)];
+  holdLong(bench, one, "g", { names: slotNames("x", 2), mode: "EX", slots: 2, take: 1 });
+  const { token } = one.store.holdingsOf("g" as SessionId).locks[0]!;
+  bench.pass(300);
+  one.kill();
+  deepEqual([1, 0].map((slot) => broke(bench, other, "x", token, slot)), ["NOT_HELD", ["g"]]);
 });
 
 Deno.test("[P-44] [I-12] on NFS a break ends neither a shared lock of a dead daemon, nor a later lock", () => {
