@@ -176,8 +176,7 @@ export class Connections {
 
   /** Adds a connection from the network, also above a limit: only its hello tells whether it has a seat. */
   accept(connection: Connection): void {
-    const { peer } = connection;
-    this.#makeRoom(peer, { mayUseSpare: !!this.refusal || this.#isFullAt(peer) });
+    this.#makeRoom(connection.peer);
     this.enter(connection, this.#closed && this.refusal);
   }
 
@@ -201,7 +200,7 @@ export class Connections {
 
   /** Adds an HTTP connection, in any case: its purpose is known only from a request. */
   enterHttp(connection: HttpConnection): void {
-    this.#makeRoom(connection.peer, { mayUseSpare: true });
+    this.#makeRoom(connection.peer);
     this.#http.add(connection);
     this.#count(connection, 1);
   }
@@ -524,9 +523,9 @@ export class Connections {
       this.limits.connectionsPerAddressMax;
   }
 
-  /** Closes a silent connection when the limit for all, or for that address, is reached. */
-  #makeRoom(peer: string, { mayUseSpare }: { readonly mayUseSpare: boolean }): void {
-    const most = (limit: number) => mayUseSpare ? limit + spareConnections(limit) : limit;
+  /** Closes a silent connection when the spare ones for all, or for that address, are in use. */
+  #makeRoom(peer: string): void {
+    const most = (limit: number) => limit + spareConnections(limit);
     const { connectionsMax, connectionsPerAddressMax } = this.limits;
     const address = this.#addresses.get(peer);
     let silent: HttpConnection | undefined;

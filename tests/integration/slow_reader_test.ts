@@ -1,6 +1,7 @@
 // Peers that do not read: they cost a bounded amount of memory, and nobody else notices.
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { type Client, connect } from "../../client/mod.ts";
+import { spareConnections } from "../../server/base/limits.ts";
 import { EtcdStore } from "../../server/store/etcd/etcd_store.ts";
 import { Scheduler } from "../../server/transport/connections.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
@@ -394,7 +395,10 @@ for (const scheme of ["distrilock", "distrilocks", "ws", "wss"]) {
       if (act === "sends") await writeAll(socket, ENCODER.encode("{"));
       if (act === "ends") await socket.closeWrite();
       if (act !== "is silent") await eventually("it waits for a turn", () => turns.waiting.size > 0);
-      using _next = await Deno.connect({ port: daemon.tcpPort });
+      using others = new DisposableStack();
+      for (let count = 0; count <= spareConnections(1); count++) {
+        others.use(await Deno.connect({ port: daemon.tcpPort }));
+      }
       await within("it is cut", Promise.allSettled([socket.read(new Uint8Array(1))]));
       await eventually(`nothing is left of one that ${act}`, () => turns.waiting.size === 0);
     }

@@ -2,6 +2,7 @@
 import { TurnClock } from "../../../../server/base/clock.ts";
 import { Timers } from "../../../../server/base/deadlines.ts";
 import { deepEqual, equal, ok, rejects } from "node:assert/strict";
+import { spareConnections } from "../../../../server/base/limits.ts";
 import { type Log, SILENT_LOG } from "../../../../server/base/log.ts";
 import type { Conversation } from "../../../../server/dialect/conversation.ts";
 import {
@@ -238,12 +239,26 @@ Deno.test("[H-23] [P-88] Connections cuts only the flood of an address, however 
   }
 });
 
+Deno.test("[P-61] [P-88] Connections just below its limit lets all clients resume at once", () => {
+  const { connection, connections } = setUp();
+  connections.gone(connection);
+  let cuts = 0;
+  const accept = () => {
+    const next = { ...connection, heapIndex: -1, flush() {}, cut: () => void cuts++ };
+    connections.accept(next);
+    return next;
+  };
+  for (let count = 0; count < 9; count++) equal(connections.countFor(accept(), connection.peer), undefined);
+  for (let count = 0; count < 9; count++) accept();
+  equal(cuts, 0);
+});
+
 Deno.test("[P-88] Connections cuts those that are closing before it refuses others", () => {
   const { connection, connections, conversation } = setUp();
   conversation.introduced = true;
   connections.heard(connection);
   const cut: number[] = [];
-  for (let index = 0; index < 9; index++) {
+  for (let index = 0; index < 9 + spareConnections(10); index++) {
     const closing = { ...connection, heapIndex: -1, flush() {}, cut: () => void cut.push(index) };
     connections.enter(closing, index < 5 ? { code: "LIMIT", message: "" } : undefined);
     connections.leave(closing);
