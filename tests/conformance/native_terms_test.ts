@@ -220,6 +220,22 @@ Deno.test("[P-100] a session that ends with a kept lock leaves only that in etcd
 });
 
 for (const fate of ["full", "fills"] as const) {
+  Deno.test(`[P-59] a value is refused for lack of room only if etcd has not stored it (${fate})`, async () => {
+    const etcd = new FakeEtcd();
+    await using daemon = await startOnEtcd({ etcd });
+    await using peer = await connectRaw(daemon, "tcp");
+    await peer.ask({ id: 2, op: "acquire", name: "a", mode: "PW" });
+    await peer.ask({ id: 3, op: "set", lock: 2, value: "old" });
+    etcd.fate = () => fate;
+    const { error } = await peer.ask({ id: 4, op: "set", lock: 2, value: "new" });
+    equal(error?.code, fate === "full" ? "STORE_UNAVAILABLE" : undefined);
+    etcd.fate = () => "fine";
+    const value = { text: error ? "old" : "new", valid: true };
+    deepEqual((await peer.ask({ id: 5, op: "acquire", name: "a", mode: "CR" })).value, value);
+    await peer.ask({ id: 6, op: "releaseAll" });
+    deepEqual((await peer.ask({ id: 7, op: "acquire", name: "a" })).value, value);
+  });
+
   Deno.test(`[P-100] a session without a grace ends with a kept lock although etcd has no room (${fate})`, async () => {
     const etcd = new FakeEtcd();
     await using daemon = await startOnEtcd({ etcd });

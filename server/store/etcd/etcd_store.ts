@@ -1242,7 +1242,16 @@ export class EtcdStore implements Store {
     this.#withLock(command, "set a value with", async (lock, reply) => {
       const refusal = refuseValue(lock, lock.mode);
       if (refusal) return this.#give(reply, refused(command, refusal.code, refusal.message));
-      const isSet = await this.#rewrite(lock, () => ({ block: { text, valid: true, open: lock.key } }));
+      const block = { text, valid: true, open: lock.key };
+      const isSet = await this.#rewrite(lock, () => ({ block })).catch(async (error) => {
+        // etcd refuses the write that fills it up, and carries it out.
+        if (!(error instanceof EtcdFault) || error.reason !== "no-space") throw error;
+        const read = { when: [], then: [get(this.#layout.value(lock.place.name))], otherwise: [] };
+        const outcome = await this.#sessions.decide(lock.session, () => read);
+        const found = parseBlock(outcome?.answers[0]?.entries[0]?.value ?? "");
+        if (found?.open !== lock.key || found.text !== text) throw error;
+        return lock.state === "held";
+      });
       if (!isSet) return this.#give(reply, notHeld(command, reply.what));
       lock.openValue = text;
       this.#give(reply, { type: "value-set", session, request, lock: id });
