@@ -34,11 +34,20 @@ const epochs = new WeakMap<Clock, number>();
  * ```
  */
 export function epochMsOf(clock: Clock): number {
-  const epochMs = clock.wallMs() - clock.now();
-  const known = epochs.get(clock);
-  if (known !== undefined && Math.abs(epochMs - known) < CLOCK_SET_MS) return known;
+  const known = epochs.get(clock) ?? Infinity;
+  if (Math.abs(clock.wallMs() - clock.now() - known) < CLOCK_SET_MS) return known;
+  // A stall of the process, in a turn or between two readings, looks like a setting too. It can only make
+  // one of these smaller.
+  const running = runningOf(clock);
+  const epochMs = Math.max(running.wallMs() - running.now(), running.wallMs() - running.now());
+  if (Math.abs(epochMs - known) < CLOCK_SET_MS) return known;
   epochs.set(clock, epochMs);
   return epochMs;
+}
+
+/** Returns a clock as it goes on during a turn. */
+export function runningOf(clock: Clock): Clock {
+  return clock instanceof TurnClock ? clock.running : clock;
 }
 
 /**

@@ -49,7 +49,7 @@ export function inlineNfsStore(options: InlineNfsStoreOptions): {
     directory,
     limits,
     bootMs,
-    wallMs: clock.wallMs,
+    wallMs: () => clock.wallMs(),
     lookAt,
     lanes,
   });

@@ -4,6 +4,7 @@
  *
  * @module
  */
+import { TurnClock } from "../../server/base/clock.ts";
 import { Timers } from "../../server/base/deadlines.ts";
 import { deepEqual, equal, ok } from "node:assert/strict";
 import type { FileCalls } from "../../ffi/file_calls.ts";
@@ -143,6 +144,7 @@ export class BenchDaemon {
   readonly timers = new Timers(() => this.runningMs());
   /** The time as it goes on during a command. */
   runningMs = () => 0;
+  readonly clock: TurnClock;
   readonly store: DirectoryStore;
   /** The way to the file server, of a daemon over NFS. */
   readonly courier: InlineCourier | undefined;
@@ -160,7 +162,8 @@ export class BenchDaemon {
     const index = bench.daemons.length;
     const directory = directories[index % directories.length] as string;
     // Each a millisecond off: two notes of the same millisecond would be taken for one.
-    const clock = { now: () => bench.nowMs, wallMs: () => bench.wallOffsetMs + bench.nowMs + index };
+    const wallMs = () => bench.wallOffsetMs + bench.nowMs + index;
+    const clock = this.clock = new TurnClock({ now: () => bench.nowMs, wallMs });
     const limits = {
       locksPerSessionMax: 10_000,
       waitersPerSessionMax: 10_000,
@@ -174,7 +177,7 @@ export class BenchDaemon {
     const common = { directory, effects, clock, timers, limits, daemon: `daemon-${index}` };
     const { calls } = this;
     const log = { ...SILENT_LOG, warn: (event: string) => void this.reports.push(event) };
-    const saving = options.saves ? { log, boot: bench.boot } : undefined;
+    const saving = options.saves ? { log, boot: bench.boot, bootMs: () => bench.nowMs } : undefined;
     if (options.over !== "nfs") {
       const { keepFiles = false, sole = false, onBroken } = options;
       const onUnmarked = () => void this.reports.push("unmarked");

@@ -15,7 +15,7 @@ import type {
   ValueBlock,
 } from "../../../client/protocol/messages.ts";
 import { MODES } from "../../../client/protocol/modes.ts";
-import { type Clock, epochMsOf } from "../../base/clock.ts";
+import { type Clock, epochMsOf, runningOf } from "../../base/clock.ts";
 import type { Task, Timers } from "../../base/deadlines.ts";
 import {
   distinct,
@@ -166,9 +166,10 @@ export class DirectoryStore extends LockTable implements Store {
     const [arbiter] = arbiters;
     if (!saving || !arbiter || arbiter.slot < 0) return store;
     const run = Journals.newRun(calls, directory, arbiter.slot);
+    const now = () => runningOf(clock).now();
     // Else one of the two clocks might count as set, and the other one not.
-    const wallMs = () => epochMsOf(clock) + clock.now();
-    const common = { now: saving.bootMs ?? (() => clock.now()), wallMs };
+    const wallMs = () => epochMsOf(clock) + now();
+    const common = { now: saving.bootMs ?? now, wallMs };
     const journals = new Journals(calls, directory, common, { run, slot: arbiter.slot, boot: saving.boot });
     journals.mayHaveMark = (name, run) => arbiter.mayHaveMark(name, run);
     journals.onDropped = onDropped;

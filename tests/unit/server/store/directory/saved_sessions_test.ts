@@ -680,6 +680,23 @@ Deno.test("what stays of old journals is deleted at a start, when it is a week o
   }
 });
 
+Deno.test("[I-6] [I-12] a daemon that stalls during a resume does not change when a lock ends", () => {
+  for (const terms of [{ ttlMs: 15_000 }, { maxHoldMs: 15_000 }]) {
+    using bench = new StoreBench();
+    const one = bench.daemon({ saves: true });
+    one.grant(1, "EX", { ...GRACED, graceMs: 60_000, terms });
+    one.kill();
+    const next = bench.daemon({ saves: true });
+    next.clock.stand(bench.nowMs);
+    next.store.adoptSession("g" as SessionId, { isProven: () => (bench.nowMs = 4_000, true) }, () => {});
+    next.clock.stand(undefined);
+    bench.pass(10_990);
+    ok(next.holds(1, "g"));
+    bench.pass(20);
+    ok(!next.holds(1, "g"));
+  }
+});
+
 Deno.test("[P-34] [P-35] a lock whose time ended while no daemon had it is lost, not held", () => {
   const ends = [["expired", { ttlMs: 1_000 }], ["expired", { ttlMs: 500, maxHoldMs: 1_000 }], ["max-hold", {
     maxHoldMs: 1_000,
