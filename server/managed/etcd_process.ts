@@ -227,6 +227,13 @@ export class MemberDirectory implements Disposable {
     const path = `${directory}/etcd.pid`;
     // Accessible to this user only, as etcd requires.
     this.#file = orSay(`Cannot make the directory ${JSON.stringify(directory)}`, () => {
+      // Data that is overlooked would let tokens begin anew.
+      if (lstatSync(`${directory}/member`, { throwIfNoEntry: false })) {
+        const wanted = `${dataDirectory(cluster)}/member`;
+        throw new MemberError(
+          `Cannot run a member of etcd: there is data in ${directory}/member, want it in ${wanted}`,
+        );
+      }
       Deno.mkdirSync(dataDirectory(cluster), { recursive: true, mode: 0o700 });
       // The owner of the directory could lead root to any file.
       if (lstatSync(path, { throwIfNoEntry: false })?.isSymbolicLink()) {

@@ -368,7 +368,7 @@ export async function join(
       return (await membership.add(ours)).flatMap((member) => initialMembers(cluster, member));
     } catch (error) {
       if (!(error instanceof EtcdFault)) throw error;
-      waits(`the other members to take this one in: ${error.message}${adviceOn(cluster, members)}`);
+      waits(`the other members to take this one in: ${error.message}${adviceOn(error, cluster, members)}`);
     }
     await rest(AGAIN_MS, undefined, { signal });
   }
@@ -382,9 +382,12 @@ function initialMembers(cluster: ManagedCluster, { id, name, peerUrls }: Cluster
 }
 
 /** Returns what an operator can do about the wait. */
-function adviceOn(cluster: ManagedCluster, members: readonly ClusterMember[]): string {
+function adviceOn({ reason }: EtcdFault, cluster: ManagedCluster, members: readonly ClusterMember[]): string {
+  if (reason === "denied") return "; for this start, want an --etcd-user that has the role root";
   if (members.length === 0) {
-    return `; if there has never been a cluster, and only then, start all hosts with --bootstrap`;
+    return cluster.bootstrap
+      ? "; a majority has to run with its data: start them, or restore a snapshot on every host"
+      : "; if there has never been a cluster, and only then, start all hosts with --bootstrap";
   }
   const wanted = new Set(founders(cluster).map((member) => member.peerUrl));
   const strange = members.filter(({ peerUrls }) => !peerUrls.some((url) => wanted.has(url)));
@@ -399,7 +402,7 @@ function adviceOn(cluster: ManagedCluster, members: readonly ClusterMember[]): s
  * daemon that is about to found a cluster answers there with an empty list.
  *
  * Source: etcd `server/etcdserver/api/etcdhttp/peer.go`: JSON, an array; a member has client URLs from when
- * it was in a majority.
+ * it was in a majority. Until then founders have names, and members from a restored snapshot have none.
  */
 export const MEMBERS_PATH = "/members";
 /** The header that names, beside an empty list, the cluster that the daemon wants to found. */
@@ -436,7 +439,7 @@ export class Peers {
       const members: unknown = await response.json();
       if (!response.ok || !Array.isArray(members)) return new Error("something else answers there");
       return {
-        hasPast: members.some(({ clientURLs }) => Array.isArray(clientURLs) && clientURLs.length > 0),
+        hasPast: members.some(({ name, clientURLs }) => !name || clientURLs?.length > 0),
         clusterId: response.headers.get(CLUSTER_HEADER) ?? undefined,
         founders: response.headers.get(FOUNDERS_HEADER) ?? undefined,
       };

@@ -29,7 +29,8 @@ function missingReason(): string | undefined {
   return reason;
 }
 
-function etcdctl(args: readonly string[]): Deno.CommandOutput {
+/** Runs `etcdctl` to its end. */
+export function etcdctl(args: readonly string[]): Deno.CommandOutput {
   return new Deno.Command("etcdctl", { args: [...args], env: { ETCDCTL_API: "3" } }).outputSync();
 }
 

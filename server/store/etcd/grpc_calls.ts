@@ -192,8 +192,10 @@ export class GrpcCalls implements EtcdCalls {
     return { [Symbol.dispose]: close };
   }
 
-  status(): ReturnType<EtcdCalls["status"]> {
-    return Promise.all(this.#endpoints.all.map(async (endpoint) => {
+  async status(): ReturnType<EtcdCalls["status"]> {
+    // Logs in at a member that answers. If none does, each tells why below.
+    await this.#anywhere(() => Promise.resolve()).catch(() => {});
+    return await Promise.all(this.#endpoints.all.map(async (endpoint) => {
       const { url, maintenance } = endpoint;
       try {
         this.#identity.check();
@@ -457,10 +459,13 @@ class Endpoints {
   async ask<T>(ask: (options: CallOptions) => Promise<T>): Promise<T> {
     const options = { timeoutMs: this.#options.callMs, signal: this.signal };
     await this.login();
+    const { isUserIgnored } = this;
     try {
       return await ask(options);
     } catch (error) {
-      if (!isStaleLogin(error)) throw error;
+      // Without a login, etcd takes the name in a certificate for the user.
+      const isLoginWanted = isUserIgnored && codeOf(error) === Code.PermissionDenied;
+      if (!isLoginWanted && !isStaleLogin(error)) throw error;
       await this.login(true);
       return await ask(options);
     }

@@ -14,6 +14,7 @@ import { Layout } from "../../../server/store/etcd/entries.ts";
 import { startCommand } from "../../support/command.ts";
 import { startDaemon, startDaemonProcess, temporaryDirectory } from "../../support/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../../support/etcd_cluster.ts";
+import { etcdctl, NO_ETCDCTL } from "../../support/etcd_operator.ts";
 import { eventually, within } from "../../support/eventually.ts";
 import { connectRaw } from "../../support/raw_peer.ts";
 
@@ -403,6 +404,27 @@ Deno.test({
 });
 
 Deno.test({
+  name: "a daemon with a certificate and a user of another name serves while authentication is switched on",
+  ignore: NO_ETCDCTL !== undefined || NO_OPENSSL,
+  async fn() {
+    using directory = temporaryDirectory();
+    const { path } = directory;
+    makeCertificates(path);
+    const { cluster, flags } = await startSecured(path);
+    await using _cluster = cluster;
+    await using daemon = await startDaemonProcess(path, [...flags, ...userFlags(path, "root")]);
+    await using client = await connect(daemon.url);
+    const held = await client.acquire("held");
+    const files = [`--cacert=${path}/ca.pem`, `--cert=${path}/cert.pem`, `--key=${path}/key.pem`];
+    for (const line of ["user add root:root-secret", "auth enable"]) {
+      ok(etcdctl([`--endpoints=${cluster.urls}`, ...files, ...line.split(" ")]).success, line);
+    }
+    ok(await client.tryAcquire("x"));
+    ok(await held.verify());
+  },
+});
+
+Deno.test({
   name: "an idle daemon whose token has run out follows etcd again after its watch was cut",
   ignore: NO_ETCD !== undefined,
   async fn() {
@@ -493,6 +515,17 @@ Deno.test({
     deepEqual([await warns(), await warns(...user)], [false, true]);
     await enableUsers(cluster);
     equal(await warns(...user), false);
+  },
+});
+
+Deno.test({
+  name: "doctor with a user blames only the endpoint that is dead, also if that is the first",
+  ignore: NO_ETCD !== undefined,
+  async fn() {
+    using directory = temporaryDirectory();
+    await using cluster = await EtcdCluster.start({ members: 1 });
+    const flags = ["--etcd", `http://127.0.0.1:1,${cluster.urls}`, ...userFlags(directory.path, "root")];
+    match((await runDoctor(flags, () => undefined)).text, /1 of 2 endpoints/);
   },
 });
 

@@ -6,9 +6,11 @@
  */
 import { deepEqual, equal, notEqual, ok } from "node:assert/strict";
 import { type Client, connect, type Lock } from "../../../client/mod.ts";
+import { mayFound, Peers } from "../../../server/managed/member.ts";
 import { hasOpenssl, makeCertificates } from "../../support/certificates.ts";
 import { temporaryDirectory } from "../../support/daemon.ts";
 import { NO_ETCD } from "../../support/etcd_cluster.ts";
+import { etcdctl, NO_ETCDCTL } from "../../support/etcd_operator.ts";
 import { within } from "../../support/eventually.ts";
 import { ManagedHosts } from "../../support/managed_hosts.ts";
 
@@ -143,6 +145,44 @@ Deno.test({
     await within("it is taken in", starting, LONG_MS);
     deepEqual(third!.states, ["existing"]);
     await keeper.has(cluster.urls);
+  },
+});
+
+Deno.test({
+  name: "[I-2] no cluster is founded beside a restored member; restored on all hosts, tokens go on",
+  ignore: NO_ETCDCTL !== undefined,
+  async fn() {
+    using place = temporaryDirectory();
+    await using cluster = new ManagedHosts(place.path, 3);
+    const [first, second, third] = cluster.hosts;
+    const nextToken = async () => {
+      await using client = await connect(cluster.urls);
+      return (await client.acquire("x")).token;
+    };
+    await cluster.start("--bootstrap");
+    const token = await nextToken();
+    const file = `${place.path}/snapshot.db`;
+    ok(etcdctl(["--endpoints", first!.self, "snapshot", "save", file]).success);
+    const peers = cluster.hosts.map(({ self }) => `http://127.0.0.1:${Number(self.split(":")[1]) + 1}`);
+    for (const [index, host] of cluster.hosts.entries()) {
+      await host.crash();
+      host.loseDisk();
+      const restored = etcdctl([
+        ...["snapshot", "restore", file, "--data-dir", `${host.directory}/data/etcd`, "--name", `m${index}`],
+        ...["--initial-advertise-peer-urls", peers[index]!, "--initial-cluster-token", "locks-2"],
+        ...["--initial-cluster", peers.map((url, each) => `m${each}=${url}`).join()],
+      ]);
+      ok(restored.success);
+    }
+    const starting = first!.start("--bootstrap");
+    const other = { host: "127.0.0.1", port: Number(first!.self.split(":")[1]) };
+    const self = { host: "127.0.0.1", port: -1 };
+    const empty = { hosts: [other, self], self, directory: "", bootstrap: true, tls: undefined };
+    const signal = AbortSignal.timeout(LONG_MS);
+    const founds = await mayFound(empty, { peers: new Peers(empty), waits() {}, signal });
+    await Promise.all([starting, second!.start("--bootstrap"), third!.start("--bootstrap")]);
+    equal(founds, false);
+    ok(await nextToken() > token);
   },
 });
 

@@ -90,6 +90,16 @@ Deno.test("join advises no new cluster once members have answered, though the ne
   deepEqual(waited.map((reason) => reason.includes("start one that is down")), [true, true]);
 });
 
+Deno.test("join says which role its user lacks", async () => {
+  const fake = new Fake(["a", "10.0.0.1"], ["b", "10.0.0.2"]);
+  fake.add = () => Promise.reject(new EtcdFault("denied", { ambiguous: false, reason: "denied" }));
+  const { members, waited } = joinOnce(fake);
+  await rejects(members, { name: "AbortError" });
+  deepEqual(waited, [
+    "the other members to take this one in: denied; for this start, want an --etcd-user that has the role root",
+  ]);
+});
+
 Deno.test("join says what to do when there has never been a cluster", async () => {
   const fake = new Fake();
   fake.list = () => Promise.reject(new EtcdFault("nobody there", { ambiguous: true, reason: "failed" }));

@@ -48,6 +48,13 @@ Deno.test("MemberDirectory belongs to one at a time", () => {
   using _next = open(place.path, libc);
 });
 
+Deno.test("[I-2] MemberDirectory does not overlook data that was restored one level too high", () => {
+  using place = temporaryDirectory();
+  using libc = Libc.open();
+  Deno.mkdirSync(`${place.path}/member/wal`, { recursive: true });
+  throws(() => open(place.path, libc), /there is data in \S+\/member, want it in \S+\/etcd\/member$/);
+});
+
 Deno.test("MemberDirectory knows a past by the log of what was decided, and clears the rest", () => {
   using place = temporaryDirectory();
   using libc = Libc.open();
