@@ -4,6 +4,7 @@
  *
  * @module
  */
+import { resolve } from "node:path";
 import { holderText, printData, tell } from "../../client/cli/output.ts";
 import type { Client } from "../../client/client.ts";
 import { UsageError, type Words } from "../../client/cli/command.ts";
@@ -88,22 +89,26 @@ function readClaim(
  *   readHookPaths('{"tool_name":"apply_patch","tool_input":{"command":"*** Update File: a/b.ts\\n@@"}}'),
  *   ["a/b.ts"],
  * );
+ * deepEqual(readHookPaths('{"cwd":"/a","tool_name":"Edit","tool_input":{"path":"b.ts"}}'), ["/a/b.ts"]);
  * deepEqual(readHookPaths('{"tool_name":"Bash","tool_input":{"command":"ls"}}'), []);
  * ```
  */
 export function readHookPaths(text: string): string[] {
-  const { tool_name: tool, tool_input: input } = parseHook(text);
-  if (tool === "apply_patch") {
-    return [...String(input?.command).matchAll(PATCHED)].flatMap(([, path]) => path ?? []);
-  }
-  const path = input?.file_path ?? input?.notebook_path ?? input?.path;
-  return typeof path === "string" ? [path] : [];
+  const { tool_name: tool, tool_input: input, cwd } = parseHook(text);
+  const paths = tool === "apply_patch"
+    ? [...String(input?.command).matchAll(PATCHED)].map(([, path]) => path)
+    : [input?.file_path ?? input?.notebook_path ?? input?.path];
+  // The hook may run in another directory than the agent.
+  return paths.filter((path) => typeof path === "string")
+    .map((path) => typeof cwd === "string" ? resolve(cwd, path) : path);
 }
 
 /** The lines of a patch that name its files. */
 const PATCHED = /^\*\*\* (?:(?:Add|Update|Delete) File|Move to): (.+?)\s*$/gm;
 
-function parseHook(text: string): { tool_name?: unknown; tool_input?: Record<string, unknown> | null } {
+function parseHook(
+  text: string,
+): { cwd?: unknown; tool_name?: unknown; tool_input?: Record<string, unknown> | null } {
   try {
     return JSON.parse(text) ?? {};
   } catch (cause) {
