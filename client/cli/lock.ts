@@ -15,7 +15,7 @@ import { Buffer } from "node:buffer";
 import { isatty } from "node:tty";
 import { onAbort } from "../abort.ts";
 import type { Client } from "../client.ts";
-import { RUNTIME_CLOCK } from "../clock.ts";
+import { RUNTIME_CLOCK, STEADY_CLOCK } from "../clock.ts";
 import { isSettledFirst } from "../connection.ts";
 import { ConnectionError, LockError, LockLostError } from "../errors.ts";
 import { LASTING_CODES, shownAddress } from "../failover.ts";
@@ -57,7 +57,7 @@ export async function once(words: Words): Promise<number> {
 
 /** Runs a command while holding a lock. */
 export async function lock(words: Words): Promise<number> {
-  const startMs = RUNTIME_CLOCK.now();
+  const startMs = STEADY_CLOCK.now();
   const plan = readLockPlan(words);
   const command = withExactBytes(plan.command, readStartBytes());
   const servers = readServers(words);
@@ -293,12 +293,12 @@ function patienceOf(everyMs: number | undefined): number {
 
 /**
  * Waits for the lock until a signal arrives, also while the store is away. Work that is due once per period
- * has been due since `startMs`.
+ * has been due since `startMs`, by the steady clock: a host that boots may set its wall clock meanwhile.
  */
 export async function acquireLock(
   client: Client,
   plan: LockPlan,
-  { startMs = RUNTIME_CLOCK.now(), servers, signal }: {
+  { startMs = STEADY_CLOCK.now(), servers, signal }: {
     readonly startMs?: number;
     readonly servers: Servers;
     readonly signal: AbortSignal;
@@ -320,7 +320,7 @@ export async function acquireLock(
       const [nowMs, asker] = [RUNTIME_CLOCK.now(), client.session];
       const wait = waitMs === Infinity ? undefined : Math.max(0, Math.round(askedMs + waitMs - nowMs));
       try {
-        const overdue = everyMs === undefined ? undefined : Math.round(nowMs - startMs);
+        const overdue = everyMs === undefined ? undefined : Math.round(STEADY_CLOCK.now() - startMs);
         return await askForLock(client, { ...plan, wait }, { signal, overdue });
       } catch (thrown) {
         if (!(thrown instanceof LockError)) throw thrown;

@@ -152,3 +152,21 @@ sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))`;
   const args = ["-c", script, "node", await packed(directory.path), ...words];
   equal((await new Deno.Command("python3", { args }).output()).code, 129);
 });
+
+scene(
+  "[P-101] a job is not due earlier because the clock of its host is set while it connects",
+  async (stage) => {
+    const step = `const { now } = Date, { prototype } = require("node:net").Socket, { connect } = prototype;
+    prototype.connect = function (...all) {
+      this.once("connect", () => Date.now = () => now() + 1_000_000);
+      return connect.apply(this, all);
+    };`;
+    Deno.writeTextFileSync(`${stage.directory}/clock.cjs`, step);
+    const beforeMs = Date.now();
+    const { code, errors } = await stage.run("once", "job", "--every", "24h", "--", "true");
+    equal(code, 0, errors);
+    await using client = await connect(stage.daemon.url);
+    const found = await client.once("job", { every: "24h" }, () => {});
+    ok(!found.ran && found.done.due! >= beforeMs, JSON.stringify(found));
+  },
+);
