@@ -594,7 +594,8 @@ export class Client extends Requester implements AsyncDisposable {
    *
    * @throws {LockError} `BAD_REQUEST` for an invalid name, `DENIED` without the right to read it, `LIMIT`
    *   with too many watches: each stream is one, and a session has 16 by default.
-   * @throws {ConnectionError} when the client was closed.
+   * @throws {ConnectionError} when the client was closed, or when the stream cannot begin, since no server is
+   *   reached for `connectTimeoutMs`.
    */
   leader(name: string, options: WatchOptions = {}): AsyncGenerator<Leader | null, void, undefined> {
     return leader(this, name, options);
