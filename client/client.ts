@@ -451,12 +451,13 @@ export class Client extends Requester implements AsyncDisposable {
    *
    * ```ts ignore
    * const { held: [holder] } = await client.who("invoice/42");
-   * if (holder?.token) await client.break("invoice/42", { token: holder.token, reason: "host is gone" });
+   * const { token, slot } = holder ?? {};
+   * if (token) await client.break("invoice/42", { token, slot, reason: "host is gone" });
    * ```
    *
    * @returns the parties whose locks were broken.
    * @throws {LockError} with the code `STALE_TOKEN` when the name is held with other tokens, `NOT_HELD` when
-   *   it is not held.
+   *   it is not held, `BAD_REQUEST` without `slot` when locks in several slots have the token.
    * @throws {ConnectionError} when no server could be reached for `connectTimeoutMs`. If the request had been
    *   sent before, the locks may be broken.
    */

@@ -313,6 +313,7 @@ function holdText(party: Party, nowMs: number): string {
   return [
     `since ${age(nowMs - party.since)}`,
     ...(party.token === undefined ? [] : [`token ${party.token}`]),
+    ...(party.slot === undefined ? [] : [`slot ${party.slot}`]),
     ...(party.detachedUntil !== undefined
       ? [`ends ${endText(party, nowMs)}`]
       : party.expires !== undefined

@@ -246,6 +246,8 @@ export class SessionLocks {
   daemon: string | undefined = undefined;
   /** The number of names for which its WAITING requests and conversions wait. */
   waiting = 0;
+  /** The number of its waiting requests and conversions. */
+  waiterCount = 0;
   /** The number of names of all its requests. */
   names = 0;
   /**
@@ -300,12 +302,14 @@ export class SessionLocks {
 
   /** Records that a request or conversion begins to wait. */
   waits(waiter: Waiter): void {
+    this.waiterCount++;
     this.waiting += namesOf(waiter);
     addTo(this.waitsOfOwner, requestOf(waiter).wanted.owner, waiter);
   }
 
   /** Records that a wait is over. */
   waitedEnough(waiter: Waiter): void {
+    this.waiterCount--;
     this.waiting -= namesOf(waiter);
     removeFrom(this.waitsOfOwner, requestOf(waiter).wanted.owner, waiter);
   }

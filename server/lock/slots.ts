@@ -107,3 +107,13 @@ export function toBreak(
   }
   return { meant: [...meant.values()], other };
 }
+
+/** Returns a refusal if a break would end locks in several slots: only one of them can be meant. */
+export function refuseBreak(command: Break, meant: readonly Place[]): Fault | undefined {
+  const slots = new Set(meant.map(({ resource }) => slotOf(resource.name)));
+  if (slots.size < 2) return undefined;
+  const message = `Cannot break ${breakText(command)}: slots ${
+    [...slots].join(", ")
+  } have it, want the slot too`;
+  return { code: "BAD_REQUEST", message };
+}

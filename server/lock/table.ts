@@ -503,7 +503,7 @@ export class LockTable {
   /**
    * Breaks the locks of a name that have this token, of any session; refuses when there is none.
    *
-   * @param left Who had the locks of dead daemons that were broken too, or why that failed.
+   * @param left Who had the locks of dead daemons that were broken too, or why nothing is broken.
    */
   break(command: Break, now: number, left: readonly Party[] | Fault = []): void {
     const { session, request, name, slot = 0, reason } = command;

@@ -206,7 +206,7 @@ export const METRICS: readonly Metric[] = [
   counters(
     "losses_total",
     "cause",
-    "locks that ended although their holders did not release them: by the store, broken, expired, max-hold, or with their session",
+    "locks of its sessions that ended although their holders did not release them: by the store, broken, expired, max-hold, or with their session",
     ({ locks }) => locks.losses,
   ),
   counter("breaks_total", "breaks that were carried out", ({ locks }) => locks.breaks),

@@ -105,7 +105,7 @@ export interface Store {
   /** The number of locks of its sessions. */
   readonly lockCount: number;
 
-  /** The number of waiting requests of its sessions. */
+  /** The number of waiting requests of its sessions, conversions too. */
   readonly waiterCount: number;
 
   /** Returns the number of locks and waits of a session. */

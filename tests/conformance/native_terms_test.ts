@@ -307,6 +307,34 @@ onBothStores("[P-44] [P-104] a break with a slot ends no holder of another", asy
   deepEqual((await breakIn(0)).broken.map(({ request }: { request: number }) => request), [2]);
 });
 
+rule("[P-44] [P-104] a break without a slot is refused if two slots have its token", async ({ connect }) => {
+  const peer = await connect();
+  let id = 2;
+  const take = () => peer.ask({ id: id++, op: "acquire", name: "api", slots: 2 });
+  let first = await take();
+  const { token } = await take();
+  for (; first.token < token; first = await take()) {
+    await peer.ask({ id: id++, op: "release", lock: first.lock });
+  }
+  const { error } = await peer.ask({ id: id++, op: "break", name: "api", token, reason: "test" });
+  equal(error?.message, `Cannot break api with token ${token}: slots 0, 1 have it, want the slot too`);
+  equal((await peer.ask({ id: id++, op: "who", name: "api" })).heldCount, 2);
+});
+
+onBothStores("[P-104] status counts a wait for slots once, and a conversion too", async (one) => {
+  await one.ask({ id: 2, op: "acquire", name: "api", slots: 3, take: 3 });
+  for (const id of [3, 4]) await one.ask({ id, op: "acquire", name: "a", mode: "PR" });
+  const waits = [
+    one.ask({ id: 5, op: "acquire", name: "api", slots: 3, wait: 60_000 }),
+    one.ask({ id: 6, op: "convert", lock: 4, mode: "EX", wait: 60_000 }),
+  ];
+  const waiters = async () => (await one.ask({ id: 7, op: "status" })).counts.waiters;
+  await eventually("both wait", async () => await waiters() === 2);
+  for (const lock of [2, 3]) await one.ask({ id: 8, op: "release", lock });
+  await Promise.all(waits);
+  equal(await waiters(), 0);
+});
+
 rule(
   "[P-104] [P-105] wishes for slots and names that make no sense are refused by name",
   async ({ connect }) => {

@@ -30,7 +30,7 @@ import {
 import type { Break, EffectSink, LockCommand, Renew, SessionId, SessionTerms } from "../../lock/commands.ts";
 import { TRY_ADMISSION_MS } from "../../lock/claims.ts";
 import { isRelated, meetingPoints } from "../../lock/paths.ts";
-import { named, toBreak, withoutSlot } from "../../lock/slots.ts";
+import { named, refuseBreak, toBreak, withoutSlot } from "../../lock/slots.ts";
 import type { ContinuedRequest, LockRequest, SessionLocks } from "../../lock/request.ts";
 import { LockTable } from "../../lock/table.ts";
 import {
@@ -259,8 +259,11 @@ export class DirectoryStore extends LockTable implements Store {
   }
 
   override break(command: Break, now: number): void {
+    const { meant } = toBreak(this.resources, command);
+    const refusal = refuseBreak(command, meant);
+    if (refusal) return super.break(command, now, refusal);
     // The break of a lock that is held here neither waits for the file server, nor fails with the journals.
-    const isHere = toBreak(this.resources, command).meant.length > 0;
+    const isHere = meant.length > 0;
     if (isHere && this.guarantee === "nfs") return super.break(command, now);
     this.#arbiter.break(command, now, (left, then) => {
       super.break(command, then, isHere && "code" in left ? [] : left);
@@ -405,7 +408,7 @@ export class DirectoryStore extends LockTable implements Store {
 
   get waiterCount(): number {
     let count = 0;
-    for (const { waiting } of this.sessions.values()) count += waiting;
+    for (const { waiterCount } of this.sessions.values()) count += waiterCount;
     return count;
   }
 

@@ -1813,7 +1813,9 @@ export class EtcdStore implements Store {
   get waiterCount(): number {
     let count = 0;
     for (const { requests } of this.#sessions.all.values()) {
-      for (const { isAwaited, places } of requests.values()) if (isAwaited) count += places.length;
+      for (const { isAwaited, conversion } of requests.values()) {
+        if (isAwaited || conversion?.isWaiting) count++;
+      }
     }
     return count;
   }
