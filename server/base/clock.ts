@@ -36,13 +36,18 @@ const epochs = new WeakMap<Clock, number>();
 export function epochMsOf(clock: Clock): number {
   const known = epochs.get(clock) ?? Infinity;
   if (Math.abs(clock.wallMs() - clock.now() - known) < CLOCK_SET_MS) return known;
-  // A stall of the process, in a turn or between two readings, looks like a setting too. It can only make
-  // one of these smaller.
-  const running = runningOf(clock);
-  const epochMs = Math.max(running.wallMs() - running.now(), running.wallMs() - running.now());
+  // A stall of the process, in a turn or between the two readings, looks like a setting too.
+  const epochMs = zeroMsOf(clock, () => clock.wallMs());
   if (Math.abs(epochMs - known) < CLOCK_SET_MS) return known;
   epochs.set(clock, epochMs);
   return epochMs;
+}
+
+/** Returns what another clock showed at monotonic zero, in milliseconds. */
+export function zeroMsOf(clock: Clock, otherMs: () => number): number {
+  const running = runningOf(clock);
+  // A stall can only make one of these smaller.
+  return Math.max(otherMs() - running.now(), otherMs() - running.now());
 }
 
 /** Returns a clock as it goes on during a turn. */

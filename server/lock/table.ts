@@ -247,8 +247,9 @@ export class LockTable {
     });
     session.highestId = Math.max(session.highestId, request.id);
     const isWait = places[0]?.token === 0;
-    // The wall clock may have been set back meanwhile.
-    const endsMs = Math.min(before.endsMs, now + (isWait ? wanted.waitMs : ttlMs));
+    // The wall clock may have been set back meanwhile. And its last renewal may be younger than this turn.
+    const latestMs = Math.max(now, this.#timers.runningMs());
+    const endsMs = Math.min(before.endsMs, latestMs + (isWait ? wanted.waitMs : ttlMs));
     if (isWait) {
       request.dueMs = endsMs;
       this.#wait(request, undefined, now);

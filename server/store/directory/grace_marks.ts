@@ -19,7 +19,7 @@ import { type Mode, MODES } from "../../../client/protocol/modes.ts";
 import { errnoText } from "../../../ffi/errno.ts";
 import type { FileCalls } from "../../../ffi/file_calls.ts";
 import { assert } from "../../base/assert.ts";
-import type { Clock } from "../../base/clock.ts";
+import { type Clock, runningOf } from "../../base/clock.ts";
 import { isOfSystem } from "../../base/system_error.ts";
 import { compatible, covers, MODE_BIT, union } from "../../lock/mode.ts";
 import type { Ledger } from "./ledger.ts";
@@ -138,7 +138,8 @@ export class GraceMarks {
   /** `ledger` has the slot of this daemon. */
   constructor(calls: FileCalls, clock: Clock, ledger: Slots) {
     this.#calls = calls;
-    this.#clock = clock;
+    // A daemon may have died since this turn began, and its grace must not count from before that.
+    this.#clock = runningOf(clock);
     this.#ledger = ledger;
   }
 

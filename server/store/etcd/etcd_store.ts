@@ -1564,8 +1564,9 @@ export class EtcdStore implements Store {
     const entry = this.#mirror.known(section, known.place);
     const value = parseRequest(entry?.value);
     if (!entry || !value) return;
-    const now = this.#now;
     const ageMs = this.#ageMs(value, known);
+    // After the age: a stall in between must not make the lock older.
+    const now = this.#now;
     const waitMs = section === "w" ? Math.max(0, (value.waitMs ?? Infinity) - ageMs) : Infinity;
     // A renewal may have changed its time to live.
     const wanted = { ...known.wanted, ttlMs: value.ttlMs, waitMs };
@@ -1812,11 +1813,7 @@ export class EtcdStore implements Store {
 
   get waiterCount(): number {
     let count = 0;
-    for (const { requests } of this.#sessions.all.values()) {
-      for (const { isAwaited, conversion } of requests.values()) {
-        if (isAwaited || conversion?.isWaiting) count++;
-      }
-    }
+    for (const id of this.#sessions.all.keys()) count += this.countsOf(id).waits;
     return count;
   }
 

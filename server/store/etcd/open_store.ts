@@ -5,6 +5,7 @@
  */
 import { X509Certificate } from "node:crypto";
 import { type Libc, readKernelText } from "../../../ffi/libc.ts";
+import { zeroMsOf } from "../../base/clock.ts";
 import type { Limits } from "../../base/limits.ts";
 import { type Log, Throttle, throttledLog } from "../../base/log.ts";
 import { randomText } from "../../base/random_text.ts";
@@ -61,7 +62,7 @@ export function openEtcdStore(
   });
   // One clock for all daemons of this host, also for later ones. It stands while the host sleeps, as theirs.
   const boot = readKernelText(libc, "/proc/sys/kernel/random/boot_id")?.trim();
-  const host = { clock: boot ?? run, zeroMs: libc.monotonicMs() - clock.now() };
+  const host = { clock: boot ?? run, zeroMs: zeroMsOf(clock, () => libc.monotonicMs()) };
   const times = { leaseMs, callMs, restMs: REST_MS };
   const events = { emit, wake, answer, nextLook, onBroken };
   // An outage of etcd concerns all sessions at once.

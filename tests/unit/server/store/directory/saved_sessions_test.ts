@@ -697,6 +697,34 @@ Deno.test("[I-6] [I-12] a daemon that stalls during a resume does not change whe
   }
 });
 
+Deno.test("[I-12] the grace of a daemon that dies while another one stalls counts from its death", () => {
+  using bench = new StoreBench();
+  const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
+  one.grant(1, "EX", GRACED);
+  other.clock.stand(bench.nowMs);
+  bench.nowMs += GRACE_MS;
+  one.kill();
+  equal(other.refusal(1, "EX"), "BUSY");
+  other.clock.stand(undefined);
+  ok(waited(bench, other, 2, "EX") >= GRACE_MS);
+});
+
+Deno.test("[H-6] a renewal counts that came while the daemon stalled at which its lock goes on", () => {
+  using bench = new StoreBench();
+  const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
+  holdLong(bench, one, "http", { ttlMs: 6_000 });
+  other.runningMs = () => bench.nowMs;
+  other.clock.stand(bench.nowMs);
+  bench.nowMs += 4_000;
+  one.store.renew({ session: "http" as SessionId, request: 2, lock: 1, ttlMs: 6_000 }, bench.nowMs);
+  one.work();
+  one.kill();
+  other.adopt("http");
+  other.clock.stand(undefined);
+  bench.pass(5_990);
+  ok(other.holds(1, "http"));
+});
+
 Deno.test("[P-34] [P-35] a lock whose time ended while no daemon had it is lost, not held", () => {
   const ends = [["expired", { ttlMs: 1_000 }], ["expired", { ttlMs: 500, maxHoldMs: 1_000 }], ["max-hold", {
     maxHoldMs: 1_000,

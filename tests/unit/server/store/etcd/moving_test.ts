@@ -368,6 +368,23 @@ Deno.test("[P-35] [I-12] EtcdStore ends no hold early at another daemon, though 
   await playOnStores(stage, "at 31400 -> ?a2 100\nat 31600 -> !a2 max-hold");
 });
 
+Deno.test("[P-35] [I-12] EtcdStore ends no hold early, wherever it stalls while it takes a session over", async () => {
+  for (let stallAt = 0, readings = 1; stallAt < readings; stallAt++) {
+    await using stage = new FakeEtcdStage({ daemons: 2 });
+    const [one, two] = openAtFirst(stage);
+    await playOnStores(stage, "a 1 EX x hold 30000 -> +a1");
+    one.leaveSession(A);
+    readings = 0;
+    Object.defineProperty(stage, "nowMs", { get: () => readings++ < stallAt ? 0 : 500 });
+    ok(await adopt(two, "d1"));
+    Object.defineProperty(stage, "nowMs", { value: 500, writable: true });
+    await stage.settle();
+    stage.move("a", two);
+    await stage.at(29_900);
+    equal(two.holdingsOf(A).locks.length, 1, `reading ${stallAt}`);
+  }
+});
+
 Deno.test("[P-35] [I-12] EtcdStore ends a hold when its holder was told, though others heard of the grant sooner", async () => {
   await using stage = new FakeEtcdStage();
   const [one, two] = openAtFirst(stage);
