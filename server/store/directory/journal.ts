@@ -336,6 +336,8 @@ export class Journals implements SessionJournals {
   /** The lines of the journal, once there was no room for another. */
   #lines: Lines | undefined;
   readonly #dead = new Map<string, DeadJournal>();
+  /** How many of them are worked on. None is closed meanwhile: another file would get its descriptor. */
+  #takings = 0;
   readonly #status = emptyStatus();
   /** Whether the file of a name may still have a grace mark of a run. Not asked where that takes long. */
   mayHaveMark: (name: string, run: number) => boolean = () => true;
@@ -620,7 +622,7 @@ export class Journals implements SessionJournals {
       return undefined;
     }
     for (const [name, { fd }] of this.#dead) {
-      if (names.has(name)) continue;
+      if (names.has(name) || this.#takings > 0) continue;
       this.#calls.close(fd);
       this.#dead.delete(name);
     }
@@ -985,6 +987,7 @@ export class Journals implements SessionJournals {
       journal.busyMs = this.#clock.now() + BUSY_MS;
       return false;
     }
+    this.#takings++;
     try {
       if (!this.#read(journal)) return false;
       let { size } = this.#status;
@@ -997,6 +1000,7 @@ export class Journals implements SessionJournals {
       }, size);
       return true;
     } finally {
+      this.#takings--;
       this.#calls.tryLock(fd, LOCK_UNLOCK, TAKER_BYTE, 1);
     }
   }

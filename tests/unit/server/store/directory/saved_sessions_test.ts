@@ -3286,3 +3286,58 @@ Deno.test("[I-12] [I-18] a lock goes on though the disk fails at any write of it
     equal(third.verified(1, "g"), token);
   }
 });
+
+/** File calls that number their descriptors as a process of its own does: the lowest free one is next. */
+function withOwnDescriptors(calls: FileCalls, before: (kind: string) => void): FileCalls {
+  const fds: number[] = [];
+  const own = Object.entries(forwarded(calls)).map(([kind, call]) => [kind, (fd: number, ...rest: []) => {
+    before(kind);
+    const result = call(typeof fd === "number" ? fds[fd] ?? -1 : fd, ...rest);
+    if (kind === "close") delete fds[fd];
+    if (kind !== "open" || result < 0) return result;
+    const free = [...fds, undefined].indexOf(undefined);
+    fds[free] = result;
+    return free;
+  }]);
+  return Object.fromEntries(own);
+}
+
+for (const work of ["break", "resume"]) {
+  Deno.test(`[I-12] a ${work} that stalls until its journal is deleted writes into no other one`, () => {
+    for (let stallAt = 0, count = 1; stallAt < count; stallAt++) {
+      using bench = new StoreBench();
+      let before = () => {};
+      const slow = bench.daemon({ saves: true, wrap: (calls) => withOwnDescriptors(calls, () => before()) });
+      const [first, second] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
+      const token = first.grant(1, "EX", { ...GRACED, name: work === "break" ? "x" : "y" });
+      if (work === "resume") {
+        second.grant(1, "EX");
+        first.wait(2, "EX", GRACED);
+        second.release(1);
+      }
+      first.kill();
+      second.adopt("none");
+      const names = ["a", "b", "c", "d", "x"];
+      let held: string[] = [];
+      count = 0;
+      before = () => {
+        if (count++ !== stallAt) return;
+        bench.nowMs += 61_000;
+        second.adopt("none");
+        held = names.filter((name, at) =>
+          second.acquire(1 + at, "EX", { ...GRACED, session: "h", name })?.type === "granted"
+        );
+        second.kill();
+      };
+      const session = "s" as SessionId;
+      slow.store.openSession(session);
+      if (work === "resume") slow.adopt("g");
+      else slow.store.break({ session, request: 1, name: "x", token, reason: "stuck" }, bench.nowMs);
+      before = () => {};
+      const next = bench.daemon({ saves: true });
+      for (const [at, name] of held.entries()) {
+        equal(next.acquire(1 + at, "EX", { name })?.type, "refused", `${name}, call ${stallAt}`);
+      }
+    }
+  });
+}
