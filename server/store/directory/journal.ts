@@ -354,8 +354,11 @@ export class Journals implements SessionJournals {
     directory: string,
     { clock, onDropped }: Partial<Pick<Journals, "onDropped">> & { readonly clock: Clock },
   ): (slot: number) => number {
-    const slots = slotsOfJournals(directory);
-    if (slots.size < MARK_SLOTS) return (slot) => Number(slots.has(slot));
+    if (slotsOfJournals(directory).size < MARK_SLOTS) {
+      // Listed again while no other daemon can start: one may have come and gone by then.
+      let slots: ReadonlySet<number> | undefined;
+      return (slot) => Number((slots ??= slotsOfJournals(directory)).has(slot));
+    }
     const journals = new Journals(calls, directory, clock, { run: -1, slot: -1 });
     journals.onDropped = onDropped;
     const all = journals.#all() ?? [];

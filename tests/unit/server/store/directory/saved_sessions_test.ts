@@ -3341,3 +3341,17 @@ for (const work of ["break", "resume"]) {
     }
   });
 }
+
+Deno.test("[I-18] a daemon that stalls at its start avoids the slot of one that came and died meanwhile", () => {
+  using bench = new StoreBench();
+  const stall = () => {
+    if (bench.daemons.length > 0) return;
+    const other = bench.daemon({ saves: true });
+    other.grant(1, "PR", GRACED);
+    // The clock picks the same slot.
+    bench.nowMs += 100 * MARK_SLOTS;
+    other.kill();
+  };
+  const slow = bench.daemon({ saves: true, wrap: (calls) => withOwnDescriptors(calls, stall) });
+  deepEqual(slow.adopt("g")?.lost, []);
+});
