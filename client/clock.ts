@@ -45,12 +45,14 @@ export function countingSleep(monotonic: () => number, wall: () => number): () =
   let sleptMs = 0;
   let aheadMs = wall() - monotonic();
   return () => {
+    // A stall between two readings is no sleep: the wall clock is read between two of the other.
+    const beforeMs = monotonic();
+    const wallMs = wall();
     const nowMs = monotonic();
-    const newMs = wall() - nowMs;
-    const jumpMs = newMs - aheadMs - AHEAD_MS_MAX;
-    if (jumpMs > 0) sleptMs += jumpMs;
-    // `aheadMs` follows `newMs` down at once, but up only at a distance, so that no reading counts twice.
-    aheadMs = Math.min(newMs, Math.max(aheadMs, newMs - AHEAD_MS_MAX));
+    const jumpMs = Math.max(0, wallMs - nowMs - aheadMs - AHEAD_MS_MAX);
+    sleptMs += jumpMs;
+    // `aheadMs` follows down at once, but up only at a distance, so that no reading counts twice.
+    aheadMs = Math.min(wallMs - beforeMs, aheadMs + jumpMs);
     return nowMs + sleptMs;
   };
 }
@@ -76,10 +78,10 @@ function after(ms: number, run: () => void, isIdle = false): () => void {
 }
 
 /** The clock of the runtime. */
-export const RUNTIME_CLOCK: Clock = { now, after: (ms, run) => after(ms, run) };
+export const RUNTIME_CLOCK: Clock = { now, after };
 
 /** The same, but its time does not count sleep: so it is never ahead of that of another thread. */
-export const STEADY_CLOCK: Clock = { now: () => performance.now(), after: (ms, run) => after(ms, run) };
+export const STEADY_CLOCK: Clock = { now: () => performance.now(), after };
 
 /** The clock of the runtime, with timers that do not keep the process alive. */
 export const IDLE_CLOCK: Clock = {

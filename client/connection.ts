@@ -446,7 +446,7 @@ export async function isSettledFirst(
   promise: Promise<unknown>,
   ...signals: readonly (AbortSignal | undefined)[]
 ): Promise<boolean> {
-  const present = signals.flatMap((signal) => signal ?? []);
+  const present = signals.filter((signal) => !!signal);
   if (present.length === 0) return true;
   let tell!: () => void;
   const aborted = new Promise<void>((resolve) => tell = resolve);

@@ -82,8 +82,10 @@ export class Lease {
    * 0, it expires during this call.
    */
   remainingMs(): number {
+    // The clock first: the worker goes on renewing while this thread stalls.
+    const nowMs = this.#options.clock.now();
     this.look();
-    const leftMs = Math.min(...this.#deadlines().map(endOf)) - this.#options.clock.now();
+    const leftMs = Math.min(...this.#deadlines().map(endOf)) - nowMs;
     if (leftMs > 0) return leftMs;
     // Timers may be late in a busy program.
     this.#wake();

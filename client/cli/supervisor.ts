@@ -111,7 +111,8 @@ export class Supervisor {
     if (leftMs === Infinity) return;
     watchdog.feed(leftMs + (leadMs - killAfterMs) * WATCHDOG_SHARE);
     const nextMs = Math.min(leftMs, Math.max(leftMs / 2, CHECK_MS_MIN), CHECK_MS_MAX);
-    this.#disarm = clock.after(nextMs, () => this.check());
+    // A stall since `nowMs` has made the watchdog late.
+    this.#disarm = clock.after(clock.now() > nowMs + CHECK_MS_MIN ? 0 : nextMs, () => this.check());
   }
 
   /**

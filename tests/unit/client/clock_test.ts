@@ -49,3 +49,13 @@ Deno.test("RUNTIME_CLOCK.after calls nothing too soon, even if the timers of the
     globalThis.setTimeout = setTimeout;
   }
 });
+
+Deno.test("countingSleep counts a stall between any two of its readings once", () => {
+  for (let at = 3; at < 9; at++) {
+    let [ms, count] = [0, 0];
+    const read = () => ms += ++count === at ? 5_000 : 0;
+    const now = countingSleep(read, read);
+    while (count < 12) now();
+    equal(now(), 5_000, `before reading ${at}`);
+  }
+});

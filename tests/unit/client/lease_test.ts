@@ -6,7 +6,9 @@
  */
 import { deepEqual, equal, ok, rejects, throws } from "node:assert/strict";
 import { LockLostError } from "../../../client/errors.ts";
+import { Lease } from "../../../client/lease.ts";
 import type { Lock } from "../../../client/lock.ts";
+import { HandClock } from "./hand_clock.ts";
 import { openClient, openLock, settle, stateOf } from "./scripted_server.ts";
 
 const EXPIRES = 1_763_724_630_123;
@@ -402,4 +404,11 @@ Deno.test("[I-12] Lock counts a shorter life from when it was asked for, whateve
   await clock.advance(190);
   equal(lock.held, false);
   await rejects(Promise.race([shorter, lock.renew()]), LockLostError);
+});
+
+Deno.test("Lease that the worker renews has time left after a stall while that is asked", () => {
+  const clock = new HandClock();
+  const confirmedMs = () => [clock.now(), clock.stall(60_000)][0]!;
+  const calls = { renew: async () => {}, warn() {}, lose() {}, confirmedMs };
+  ok(new Lease({ clock, sinceMs: 0, ttlMs: 30_000, renews: true, ...calls }).remainingMs() > 0);
 });

@@ -37,6 +37,7 @@ function stage(
     immortal = false,
     asked = false,
     searchMs = 0,
+    feedStallsMs = [0],
   } = {},
 ): Stage {
   const clock = new HandClock();
@@ -64,7 +65,10 @@ function stage(
     leadMs: killAfterMs + LEAD_MS - KILL_AFTER_MS,
     tell: (text) => note(text.replace(/:.*/, "")),
     watchdog: {
-      feed: (ms) => note(`feed ${ms}`),
+      feed: (ms) => {
+        clock.stall(feedStallsMs.shift() ?? 0);
+        note(`feed ${ms}`);
+      },
       expire: (ms) => {
         note(`expire ${ms}`);
         return Promise.resolve(!asked);
@@ -233,4 +237,10 @@ Deno.test("Supervisor feeds the watchdog so that it is later than itself and ear
     ok(endMs > LIFE_MS - LEAD_MS, feed);
     ok(endMs + KILL_AFTER_MS < LIFE_MS, feed);
   }
+});
+
+Deno.test("[I-13] Supervisor feeds the watchdog again after a stall within a check", async () => {
+  const { clock, done } = stage({ feedStallsMs: [3_000] });
+  await clock.advance(0);
+  deepEqual(done, ["3000 feed 4875", "3000 feed 1875"]);
 });
