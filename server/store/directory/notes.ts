@@ -65,7 +65,15 @@ export class ValueBlocks {
     if (!found) return undefined;
     const { text, state, number } = found;
     if (state !== "U" || valueOpen || this.#open.has(file)) return { text, valid: state !== "I" };
-    if (covers("CR", mode)) return { text, valid: isWriting() };
+    if (covers("CR", mode)) {
+      const valid = isWriting();
+      // Its writer may have released it meanwhile, or another one may have come.
+      const again = this.look(file.fd);
+      if (typeof again !== "object" || (again.state === "U" && again.number === number)) {
+        return { text, valid };
+      }
+      return { text: again.text, valid: again.state !== "I" };
+    }
     this.#writeLine(file, "I", number);
     return { text, valid: false };
   }

@@ -8,7 +8,7 @@
 import type { Mode } from "../../../client/protocol/modes.ts";
 import { errnoText } from "../../../ffi/errno.ts";
 import type { FileCalls } from "../../../ffi/file_calls.ts";
-import { type Ledger, TOKEN_MAX } from "./ledger.ts";
+import { type Ledger, LedgerBusyError, LedgerError, TOKEN_MAX } from "./ledger.ts";
 import type { LockFile, LockFiles } from "./lock_files.ts";
 import {
   hasValue,
@@ -114,10 +114,20 @@ export class Tokens {
     const { origin: before } = record;
     const origin = (how === "set" ? before.toUpperCase() : before.toLowerCase()) as Origin;
     if (origin === before) return;
-    const marked = { ...record, origin };
-    this.#write(file, marked);
-    file.writtenNumber = record.number;
-    if (file.record) file.record = marked;
+    const mark = (present: FileRecord) => {
+      const marked = { ...present, origin };
+      this.#write(file, marked);
+      file.writtenNumber = present.number;
+      if (file.record) file.record = marked;
+    };
+    if (this.#isAlone || this.#usable(record.number)) return mark(record);
+    // It is from before a restart: a grant in CR or NL at another daemon may be making it anew.
+    try {
+      this.#ledger.reserve(() => mark(this.recordOf(file)));
+    } catch (error) {
+      const isOfLedger = error instanceof LedgerError || error instanceof LedgerBusyError;
+      throw isOfLedger ? new LockFileError(error.message) : error;
+    }
   }
 
   /** Creates the record of a file without one, after checking again that no other daemon has done so. */

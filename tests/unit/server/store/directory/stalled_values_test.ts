@@ -1,0 +1,96 @@
+// A reader in CR and a writer do not exclude each other: each may act between any two calls of the other.
+import { deepEqual, equal, notDeepEqual } from "node:assert/strict";
+import type { FileCalls } from "../../../../../ffi/file_calls.ts";
+import type { SessionId } from "../../../../../server/lock/commands.ts";
+import { forwarded } from "../../../../support/inline_courier.ts";
+import { type BenchDaemon, StoreBench } from "../../../../support/store_bench.ts";
+
+const GRACED = { session: "g", graceMs: 3_000 };
+
+interface Scene {
+  readonly start: () => BenchDaemon;
+  /** Does `meanwhile` before one of the file calls of `work`, or else after it. */
+  readonly stall: (work: () => void, meanwhile: () => void) => void;
+}
+
+/** Plays a story once for each file call at which it can stall. */
+function testStalls(title: string, story: (scene: Scene) => void): void {
+  for (const over of ["local", "nfs"] as const) {
+    Deno.test(`${title} (${over})`, () => {
+      for (let stallAt = 0, count = 1; stallAt < count; stallAt++) {
+        using bench = new StoreBench();
+        let before = () => {};
+        const wrap = (calls: FileCalls): FileCalls =>
+          Object.fromEntries(
+            Object.entries(forwarded(calls)).map(([kind, call]) => [kind, (...all: []) => {
+              before();
+              return call(...all);
+            }]),
+          ) as unknown as FileCalls;
+        story({
+          start: () => {
+            const daemon = bench.daemon({ saves: true, over, wrap });
+            // On NFS the first grant opens the ledger, for which others would wait.
+            daemon.grant(1, "CR", { session: "first", name: "other" });
+            return daemon;
+          },
+          stall: (work, meanwhile) => {
+            count = 0;
+            before = () => void (count++ === stallAt && meanwhile());
+            work();
+            before = () => {};
+            if (count <= stallAt) meanwhile();
+            else count = Infinity;
+          },
+        });
+      }
+    });
+  }
+}
+
+/** Returns two daemons after a restart of all; the first has continued a PW lock. */
+function restarted(start: Scene["start"]): [BenchDaemon, BenchDaemon] {
+  const first = start();
+  first.grant(1, "PW", GRACED);
+  first.kill();
+  const [writer, reader] = [start(), start()];
+  deepEqual(writer.adopt("g")?.lost, []);
+  return [writer, reader];
+}
+
+testStalls("[P-59] a value outlives the first CR grant after a restart", ({ start, stall }) => {
+  const [writer, reader] = restarted(start);
+  stall(() => reader.grant(1, "CR"), () => {
+    writer.store.setValue({ session: "g" as SessionId, request: 2, lock: 1, value: "new" });
+    writer.work();
+  });
+  if (writer.answer(2, "g")?.type === "refused") writer.setValue(1, "new", "g");
+  writer.release(1, "g");
+  writer.grant(1, "CR");
+  deepEqual(writer.grants().at(-1)?.value, { text: "new", valid: true });
+});
+
+testStalls("[I-6] a CR lock outlives the first value after a restart", ({ start, stall }) => {
+  const [writer, reader] = restarted(start);
+  stall(() => writer.setValue(1, "new", "g"), () => reader.acquire(1, "CR"));
+  equal(reader.verified(1), reader.grants()[0]?.token);
+});
+
+testStalls("[P-59] a value that is released during a CR grant is valid", ({ start, stall }) => {
+  const [writer, reader] = [start(), start()];
+  writer.grant(1, "PW");
+  writer.setValue(1, "good");
+  stall(() => reader.grant(1, "CR"), () => writer.release(1));
+  deepEqual(reader.grants()[0]?.value, { text: "good", valid: true });
+});
+
+testStalls("[P-59] a writer that comes during a CR grant makes no dead value valid", ({ start, stall }) => {
+  const [dead, writer, reader] = [start(), start(), start()];
+  dead.grant(1, "PW");
+  dead.setValue(1, "half");
+  dead.kill();
+  stall(() => reader.grant(1, "CR"), () => {
+    if (writer.acquire(1, "PW")?.type === "granted") writer.setValue(1, "new");
+  });
+  notDeepEqual(reader.grants()[0]?.value, { text: "half", valid: true });
+});
