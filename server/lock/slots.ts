@@ -112,8 +112,6 @@ export function toBreak(
 export function refuseBreak(command: Break, meant: readonly Place[]): Fault | undefined {
   const slots = new Set(meant.map(({ resource }) => slotOf(resource.name)));
   if (slots.size < 2) return undefined;
-  const message = `Cannot break ${breakText(command)}: slots ${
-    [...slots].join(", ")
-  } have it, want the slot too`;
-  return { code: "BAD_REQUEST", message };
+  const why = `slots ${[...slots].join(", ")} have it, want the slot too`;
+  return { code: "BAD_REQUEST", message: `Cannot break ${breakText(command)}: ${why}` };
 }
