@@ -60,18 +60,20 @@ export class ValueBlocks {
    * a writer at another daemon. Throws a LockFileError.
    */
   read(file: LockFile, { mode, valueOpen }: ValueReader, isWriting: () => boolean): ValueBlock | undefined {
-    const found = this.look(file.fd);
-    if (typeof found === "number") throw new LockFileError(`Cannot read ${file.path}: ${errnoText(-found)}`);
+    const look = () => {
+      const block = this.look(file.fd);
+      if (typeof block !== "number") return block;
+      throw new LockFileError(`Cannot read ${file.path}: ${errnoText(-block)}`);
+    };
+    const found = look();
     if (!found) return undefined;
     const { text, state, number } = found;
     if (state !== "U" || valueOpen || this.#open.has(file)) return { text, valid: state !== "I" };
     if (covers("CR", mode)) {
       const valid = isWriting();
       // Its writer may have released it meanwhile, or another one may have come.
-      const again = this.look(file.fd);
-      if (typeof again !== "object" || (again.state === "U" && again.number === number)) {
-        return { text, valid };
-      }
+      const again = look();
+      if (!again || (again.state === "U" && again.number === number)) return { text, valid };
       return { text: again.text, valid: again.state !== "I" };
     }
     this.#writeLine(file, "I", number);

@@ -120,9 +120,9 @@ export class Tokens {
       file.writtenNumber = present.number;
       if (file.record) file.record = marked;
     };
-    if (this.#isAlone || this.#usable(record.number)) return mark(record);
-    // It is from before a restart: a grant in CR or NL at another daemon may be making it anew.
     try {
+      if (this.#isAlone || this.#usable(record.number)) return mark(record);
+      // It is from before a restart: a grant in CR or NL at another daemon may be making it anew.
       this.#ledger.reserve(() => mark(this.recordOf(file)));
     } catch (error) {
       const isOfLedger = error instanceof LedgerError || error instanceof LedgerBusyError;
