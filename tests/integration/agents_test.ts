@@ -183,7 +183,7 @@ Deno.test("a refusal names the claims that are in the way, and none that is besi
   };
   const named = async (path: string, access: string) =>
     (await claim(asker, path, access)).match(/^\S+: \w+(?=@)/gm);
-  const hook = async (path: string) =>
+  const hook = async (path: string | object) =>
     await asker.ask("hook", path) as unknown as { code: number; text: string };
   await take(one, "README.md", "write");
   await take(one, "src/db", "write");
@@ -193,6 +193,8 @@ Deno.test("a refusal names the claims that are in the way, and none that is besi
   await two.ask("release");
   deepEqual(await named("src", "write"), ["src/db: first"]);
   match((await hook("src")).text, /held by first@/);
+  const below = { cwd: `${repository.path}/src`, tool_input: { file_path: "db/user.ts" } };
+  match((await hook(below)).text, /held by first@/);
 
   await take(two, "lib", "read");
   await take(one, "lib/a.ts", "read");

@@ -77,6 +77,7 @@ Deno.test("[P-104] verify and break with --slot do not take the token of another
   await using daemon = await startDaemonProcess(directory.path);
   await using client = await connect(daemon.url);
   const { token } = await client.acquire("api", { slots: 2 });
+  match((await runCommand(daemon.url, ["explain", "api"])).output, new RegExp(`token ${token}, slot 0`));
   for (const words of [["verify"], ["break", "--reason=test"]]) {
     for (const [slot, code] of [["1", 76], ["64", 64], ["0", 0]] as const) {
       const run = await runCommand(daemon.url, [...words, "api", `--token=${token}`, `--slot=${slot}`]);

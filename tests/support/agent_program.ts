@@ -30,7 +30,8 @@ async function answer([what, argument]: [string, unknown]): Promise<unknown> {
   const child = new Deno.Command(program, { args: words, stdin: "piped", stdout: "piped", stderr: "piped" })
     .spawn();
   const writer = child.stdin.getWriter();
-  await writer.write(new TextEncoder().encode(JSON.stringify({ tool_input: { file_path: argument } })));
+  const input = typeof argument === "string" ? { tool_input: { file_path: argument } } : argument;
+  await writer.write(new TextEncoder().encode(JSON.stringify(input)));
   await writer.close();
   const { code, stdout, stderr } = await child.output();
   return { code, text: new TextDecoder().decode(stdout) + new TextDecoder().decode(stderr) };
