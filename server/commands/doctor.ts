@@ -17,7 +17,6 @@ import { configOptions } from "../config/options.ts";
 import { examineCluster } from "../doctor/etcd.ts";
 import { examineDirectory, examineLedger, type RivalAnswer } from "../doctor/directory.ts";
 import { type Finding, findingLines, worstOf } from "../doctor/finding.ts";
-import { openCluster } from "../store/etcd/open_store.ts";
 
 /**
  * Runs `doctor`. Resolves to the text to print, and the exit code.
@@ -42,6 +41,8 @@ export async function runDoctor(
 }
 
 async function examineEtcd(config: Config): Promise<readonly Finding[]> {
+  // Only now: to load gRPC takes longer than to examine a directory.
+  const { openCluster } = await import("../store/etcd/open_store.ts");
   const calls = openCluster(config, config.limits.etcdCallMs);
   try {
     return await examineCluster(calls, config.etcdPrefix);

@@ -624,9 +624,10 @@ interface ModuleGraph {
   }[];
 }
 
-Deno.test("a client command loads nothing of the daemon", async () => {
-  const main = new URL("../../server/main.ts", import.meta.url).href;
-  const { stdout } = await new Deno.Command(Deno.execPath(), { args: ["info", "--json", main] }).output();
+/** Returns the modules that are loaded before a module of `server/` runs, itself first. */
+async function loadedBy(path: string): Promise<string[]> {
+  const args = ["info", "--json", new URL(`../../server/${path}`, import.meta.url).href];
+  const { stdout } = await new Deno.Command(Deno.execPath(), { args }).output();
   const graph: ModuleGraph = JSON.parse(new TextDecoder().decode(stdout));
   const modules = new Map(graph.modules.map(({ specifier, dependencies = [] }) => [specifier, dependencies]));
   const loaded = new Set(graph.roots);
@@ -636,7 +637,18 @@ Deno.test("a client command loads nothing of the daemon", async () => {
     }
   }
   ok(loaded.size > 10, "the graph was read");
-  deepEqual([...loaded].filter((specifier) => !/\/client\/|^node:/.test(specifier)), [main]);
+  return [...loaded];
+}
+
+Deno.test("a client command loads nothing of the daemon", async () => {
+  const [, ...others] = await loadedBy("main.ts");
+  deepEqual(others.filter((specifier) => !/\/client\/|^node:/.test(specifier)), []);
+});
+
+Deno.test("serve and doctor load no gRPC for a directory", async () => {
+  for (const path of ["commands/serve.ts", "commands/doctor.ts"]) {
+    deepEqual((await loadedBy(path)).filter((specifier) => specifier.includes("@connectrpc")), [], path);
+  }
 });
 
 Deno.test("lock says why the file of a free name cannot be made, and does not claim to wait for a holder", async () => {
