@@ -60,6 +60,10 @@ export async function serve(argv: readonly string[]): Promise<number> {
     };
     const warning = runtimeFault();
     if (warning) log.warn("daemon.old_runtime", { warning });
+    if (argv.some((word) => /^--api-key(=|$)/.test(word))) {
+      const warning = "every user of this host can read --api-key: want DISTRILOCK_API_KEY or --config";
+      log.warn("api_key.exposed", { warning });
+    }
     const member = await startMember(config, { libc, log, onBroken });
     const audit = openAudit(config, { log, write, libc });
     const daemon = await Daemon.start(config, {

@@ -168,3 +168,19 @@ Deno.test("a client is told which file is at fault, and not where it is", async 
   match(error.message, / a\.lck: /);
   doesNotMatch(error.message, /\//);
 });
+
+Deno.test("[D-5] a daemon warns of an API key in the list of processes, and does not repeat it", async () => {
+  const warningsOf = async (flags: readonly string[], environment = {}) => {
+    using directory = temporaryDirectory();
+    await using daemon = await startDaemonProcess(directory.path, flags, environment, ["--allow-env"]);
+    equal(
+      (await rawHttp(daemon.httpPort, ["GET /status?auth=wrong HTTP/1.1", "Host: localhost"])).status,
+      401,
+    );
+    doesNotMatch(JSON.stringify(daemon.log), /s3cret/);
+    return daemon.log.filter(({ event }) => event === "api_key.exposed").length;
+  };
+  equal(await warningsOf(["--api-key", "s3cret"]), 1);
+  equal(await warningsOf(["--api-key=s3cret"]), 1);
+  equal(await warningsOf([], { DISTRILOCK_API_KEY: "s3cret" }), 0);
+});
