@@ -49,7 +49,12 @@ export async function acquire(words: Words): Promise<number> {
   let isAcquired = false;
   try {
     return await withSignals(plan, async ({ waiting: signal }) => {
-      const client = await connectTo(servers, { grace: ttlMs, reconnect: true, signal });
+      const client = await connectTo(servers, {
+        grace: ttlMs,
+        reconnect: true,
+        signal,
+        isQuiet: plan.isQuiet,
+      });
       try {
         const text = keyText(client, await take(client, { plan, ttlMs, servers, signal }));
         if (keyFile === undefined && !await printData(text)) {

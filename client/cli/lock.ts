@@ -150,11 +150,13 @@ export async function withSignals(
 const NOT_RUN: ReadonlySet<number> = new Set([EXIT_CODES.notExecutable, EXIT_CODES.notFound]);
 
 function connectOptions(
-  { times, everyMs }: LockPlan,
+  { times, everyMs, isQuiet }: LockPlan,
   { waiting }: CommandSignals,
 ): Parameters<typeof withClientOf>[1] {
   const connectTimeoutMs = patienceOf(everyMs);
-  return { grace: times.graceMs, reconnect: true, signal: waiting, connectTimeoutMs };
+  // `once` waits for an hour so that a late daemon costs no night: cron should send no mail about that.
+  isQuiet ||= everyMs !== undefined;
+  return { grace: times.graceMs, reconnect: true, signal: waiting, connectTimeoutMs, isQuiet };
 }
 
 /** Passes signals to the command. While there is none, a signal ends the wait for it. */

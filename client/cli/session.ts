@@ -19,6 +19,8 @@ import { process, tell } from "./output.ts";
 export const ASKING = { reconnect: false, connectTimeoutMs: 2_000, visit: true } as const;
 /** Silence after which a command that tries for longer says so at a terminal, in milliseconds. */
 const SILENCE_MS = 1_000;
+/** The same without a terminal: cron would mail it, and a daemon that restarts is back before. */
+const UNATTENDED_SILENCE_MS = 10_000;
 /**
  * Time limit for closing a connection, in milliseconds: a dead network must not keep a command from ending.
  */
@@ -47,6 +49,8 @@ export type ClientOptions =
   & Pick<ConnectOptions, "name" | "grace" | "reconnect" | "signal" | "connectTimeoutMs">
   & {
     readonly visit?: boolean;
+    /** Says only at a terminal that no daemon answers yet. */
+    readonly isQuiet?: boolean;
   };
 
 /** Does the same with parsed options, and further ones of the client. */
@@ -66,16 +70,17 @@ export async function withClientOf<T>(
 /** Connects, and tells the daemon about this process. */
 export async function connectTo(
   { addresses, accessKey, ca, connectTimeoutMs }: Servers,
-  { visit, ...options }: ClientOptions,
+  { visit, isQuiet, ...options }: ClientOptions,
 ): Promise<Client> {
   const host = hostname();
   // Others are told whom to ask.
   const name = process.env.USER || process.env.LOGNAME || ofUser(() => userInfo().username) || "distrilock";
-  // Cron would mail it, and a daemon that restarts is soon back.
-  const isTold = options.reconnect && isatty(2);
+  const isTold = options.reconnect && (isatty(2) || !isQuiet);
   const where = addresses.map(({ href }) => href).join(" or ");
   const tellSilence = () => tell(`no daemon answers yet at ${where}, still trying`);
-  const silence = isTold ? setTimeout(tellSilence, SILENCE_MS) : undefined;
+  const silence = isTold
+    ? setTimeout(tellSilence, isatty(2) ? SILENCE_MS : UNATTENDED_SILENCE_MS)
+    : undefined;
   try {
     return await connectWith(addresses, {
       name: textFault(name) === undefined ? name : "distrilock",

@@ -11,7 +11,8 @@ import {
   startDaemonProcess,
   temporaryDirectory,
 } from "../support/daemon.ts";
-import { eventually, within } from "../support/eventually.ts";
+import { eventually, NEVER_MS, within } from "../support/eventually.ts";
+import { freePorts } from "../support/ports.ts";
 
 interface Stage {
   readonly a: DaemonProcess;
@@ -649,6 +650,18 @@ Deno.test("serve and doctor load no gRPC for a directory", async () => {
   for (const path of ["commands/serve.ts", "commands/doctor.ts"]) {
     deepEqual((await loadedBy(path)).filter((specifier) => specifier.includes("@connectrpc")), [], path);
   }
+});
+
+Deno.test("without a terminal a command says that no daemon answers yet, unless cron would mail it", async () => {
+  const server = `distrilock://127.0.0.1:${freePorts(1)[0]}`;
+  await using stack = new AsyncDisposableStack();
+  const start = (line: string) => stack.use(startCommand(server, line.split(" ")));
+  const quiet = ["lock a -q -- true", "acquire a -q --ttl 1m", "once a --every 1d -- true"].map(start);
+  for (const command of ["lock a -n -- true", "acquire a --ttl 1m"].map(start)) {
+    await eventually("a word", () => command.errors.endsWith("\n"), 10_000 + NEVER_MS);
+    equal(command.errors, `distrilock: no daemon answers yet at ${server}, still trying\n`);
+  }
+  deepEqual(quiet.map(({ errors }) => errors), ["", "", ""]);
 });
 
 Deno.test("lock says why the file of a free name cannot be made, and does not claim to wait for a holder", async () => {
