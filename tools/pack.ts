@@ -105,7 +105,8 @@ async function finish(directory: string): Promise<void> {
     if (!/\.(?:js|d\.ts)$/.test(name)) continue;
     const text = await Deno.readTextFile(path);
     const finished = name.endsWith(".js") ? nameWorkers(text) : nameLibraries(moveComments(text));
-    if (finished !== text) await Deno.writeTextFile(path, finished);
+    // An empty declaration, as that of a worker's program, would be no module.
+    await Deno.writeTextFile(path, finished.trim() ? finished : "export {};\n");
   }
 }
 

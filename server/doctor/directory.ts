@@ -65,8 +65,11 @@ export class UnfitDirectoryError extends Error {
   readonly findings: readonly Finding[];
 
   constructor(directory: string, found: readonly Finding[]) {
-    const faults = found.filter(({ verdict }) => verdict === "fail").map(sentence).join("; ");
-    super(`Cannot serve ${directory}: ${faults}; or take the risk with --force`);
+    const faults = found.filter(({ verdict }) => verdict === "fail");
+    // No flag helps where the directory cannot be opened or written.
+    const isClosed = faults.some(({ check }) => check === "directory" || check === "writing");
+    const force = isClosed ? [] : ["or take the risk with --force"];
+    super(`Cannot serve ${directory}: ${[...faults.map(sentence), ...force].join("; ")}`);
     this.findings = found;
   }
 }

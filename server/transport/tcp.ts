@@ -41,7 +41,7 @@ const TLS_MAJOR_VERSION = 3;
 const ENCODER = new TextEncoder();
 
 /** Its version may be behind a long address. */
-const HTTP_REQUEST = /^(?:[A-Z]+ [^ ]+ HTTP\/1|(?:GET|POST|PUT|DELETE) \/)/;
+const HTTP_REQUEST = /^(?:[A-Z]+ [^ ]+ HTTP\/[12]|(?:GET|POST|PUT|DELETE) \/)/;
 
 /**
  * Accepts connections until the port is closed, and serves them until they end. HTTP clients are told to use

@@ -282,6 +282,11 @@ input("[P-89] who came to the wrong port is told the right one, in words of its 
     const head = `POST /v1/locks HTTP/1.1\r\nHost: localhost\r\nContent-Length: ${body.length}\r\n\r\n`;
     match(await say(daemon.httpPort, head + body), /^HTTP\/1\.1 400 .* is not the number of bytes\n$/s);
   }
+  // The preface of HTTP/2 (RFC 9113 section 3.4).
+  match(
+    await say(daemon.tcpPort, "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"),
+    new RegExp(`^HTTP/1\\.1 400 .* port ${daemon.httpPort}\n$`, "s"),
+  );
   // Terraform has methods of its own.
   for (const method of ["GET", "LOCK"]) {
     const response = await fetch(`http://127.0.0.1:${daemon.tcpPort}/livez`, { method });

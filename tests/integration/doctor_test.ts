@@ -171,7 +171,7 @@ Deno.test("a daemon that cannot open a lock file says chown at its start and in 
     async () => /lock files \(2\)/.test(await (await ready()).text()),
   );
   await using client = await connect(daemon.url);
-  await rejects(client.acquire("job"), { code: "STORE_UNAVAILABLE" });
+  await rejects(client.acquire("job"), { code: "STORE_UNAVAILABLE", message: /doctor says what to chown/ });
   await client.acquire("other");
   const answer = await ready();
   match(await answer.text(), /store ok, but .*chown/);

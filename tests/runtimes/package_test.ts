@@ -195,7 +195,7 @@ Deno.test("locks can be disposed of where Symbol.asyncDispose is missing, as und
 
 Deno.test("the types compile for a target as old as es2017, without those of Node", async () => {
   const { path } = project!;
-  await Deno.writeTextFile(`${path}/old.ts`, `export { connect } from "@distrilock/client";`);
+  await Deno.writeTextFile(`${path}/old.ts`, OLD);
   const compilerOptions = { target: "es2017", moduleResolution: "node10", types: [], noEmit: true };
   await Deno.writeTextFile(`${path}/old.json`, JSON.stringify({ compilerOptions, files: ["old.ts"] }));
   await runProgram("node", [`${packages}/typescript52/bin/tsc`, "-p", "old.json"], { cwd: path });
@@ -329,6 +329,11 @@ const { problems } = await checkPackage(tarball);
 // The program of a thread is an ES module only: nobody requires it.
 const isMeant = ({ entrypoint, kind }) => entrypoint === "./worker" && kind === "CJSResolvesToESM";
 console.log(JSON.stringify([...found, ...problems.filter((problem) => !isMeant(problem))]));
+`;
+
+const OLD = `
+export { connect } from "@distrilock/client";
+export * from "@distrilock/client/worker";
 `;
 
 /** Takes a lock, is refused another one, and meets the errors of the other copy. */

@@ -214,7 +214,11 @@ export class LockFiles {
       if (fd === -ERRNO.EEXIST) continue;
       this.#note(file.path, -fd);
       if (file.created || (keepFiles && !this.#forbidden.has(file.path))) this.cannotMake = errnoText(-fd);
-      const hint = fd === -ERRNO.ENOENT ? "; if its directory was removed, restart the daemon" : "";
+      const hint = fd === -ERRNO.ENOENT
+        ? "; if its directory was removed, restart the daemon"
+        : fd === -ERRNO.EACCES
+        ? "; distrilock doctor says what to chown or chmod"
+        : "";
       return unavailable(`Cannot open ${file.path}: ${errnoText(-fd)}${hint}`);
     }
     return unavailable(`Cannot open ${file.path}: it is made and removed all the time`);

@@ -233,6 +233,18 @@ Deno.test("admitDirectory refuses what fails unless it is forced, and logs what 
   deepEqual(lines.map((each) => JSON.parse(each).verdict), ["fail"]);
 });
 
+Deno.test("admitDirectory does not advise --force for a directory that is closed to the daemon", () => {
+  using directory = temporaryDirectory();
+  using libc = Libc.open();
+  const examined = { ...options(libc, directory.path), log: SILENT_LOG, force: false };
+  for (const call of ["openForReading", "open"]) {
+    throws(
+      () => admitDirectory({ ...examined, calls: lying(libc, { [call]: () => -ERRNO.EACCES }) }),
+      ({ message }: Error) => message.includes("chown") && !message.includes("--force"),
+    );
+  }
+});
+
 Deno.test("admitDirectory lets a daemon go on after a restart while the disk is full, and warns", () => {
   using directory = temporaryDirectory();
   using libc = Libc.open();
