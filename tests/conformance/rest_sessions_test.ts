@@ -1,5 +1,8 @@
 // The rules of docs/rest.md about repeated requests, shared sessions and the daemon, over real sockets.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
+import { once } from "node:events";
+import { request } from "node:http";
+import { json } from "node:stream/consumers";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { connectRaw } from "../support/raw_peer.ts";
 import { type RestAnswer, RestPeer } from "../support/rest_peer.ts";
@@ -342,6 +345,28 @@ Deno.test("[H-30] one caller has its share of locks and streams over HTTP, and a
     equal(await ask("ana"), "ok");
   }
 });
+
+testRest(
+  "[H-30] without access keys each address has its share of locks over HTTP",
+  async (_peer, daemon) => {
+    const lock = async (localAddress: string) => {
+      const headers = { "content-type": "application/json" };
+      const asked = request(`http://127.0.0.1:${daemon.httpPort}/v1/locks`, {
+        method: "POST",
+        headers,
+        localAddress,
+        agent: false,
+      });
+      const [response] = await once(asked.end('{"name":"a","mode":"PR"}'), "response");
+      const { detail = "ok" } = await json(response) as { detail?: string };
+      return detail;
+    };
+    for (let count = 0; count < 7; count++) equal(await lock("127.0.0.2"), "ok");
+    match(await lock("127.0.0.2"), /127\.0\.0\.2 has 7 of 8, which is its share of httpLocksMax/);
+    equal(await lock("127.0.0.3"), "ok");
+  },
+  ["--http-locks-max", "8"],
+);
 
 Deno.test("[H-30] locks that go on after a restart take no room from other callers", async () => {
   using directory = temporaryDirectory();

@@ -112,6 +112,7 @@ Deno.test("requests that are denied fill no disk: they are audited once a second
     record: (event: string, fields: LogFields) => void (event === "denied.break" && denied.push(fields)),
   };
   const count = 2_000;
+  const told = () => denied.reduce((sum, { count = 1 }) => sum + Number(count), 0);
   {
     await using daemon = await startDaemon(directory.path, ["--access-keys", accessKeysFile], { audit });
     await using peer = await connectRaw(daemon, "tcp");
@@ -119,8 +120,9 @@ Deno.test("requests that are denied fill no disk: they are audited once a second
     await peer.say(Array.from({ length: count - 1 }, (_, index) => frame(index + 2)).join("\n"));
     const last = await peer.ask({ id: count + 1, op: "break", name: "a", token: 1, reason: "no" });
     equal(last.error.code, "DENIED");
+    await eventually("all are told while the daemon runs", () => told() === count);
   }
-  equal(denied.reduce((sum, { count = 1 }) => sum + Number(count), 0), count);
+  equal(told(), count);
   ok(denied.length < count / 10, `${denied.length} records`);
 });
 

@@ -352,6 +352,33 @@ Deno.test("[P-86] [H-54] an access key has the same share of the time in whichev
   deepEqual(await chargedFor({ "sec-websocket-protocol": `bearer.${key}` }), own);
 });
 
+Deno.test("[P-86] [H-23] a health check and a renewal pass the other HTTP requests of their client", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path);
+  const peer = new RestPeer(daemon);
+  const { lock, key } = await peer.acquire({ name: "a", ttl: 60_000 });
+  const { run } = Scheduler.prototype;
+  using stack = new DisposableStack();
+  stack.defer(() => Scheduler.prototype.run = run);
+  // The share of the first request gets no turn, as behind thousands of others.
+  const turn = Promise.withResolvers<void>();
+  let busy: string | undefined;
+  Scheduler.prototype.run = function (client, ...rest) {
+    const account = client.conversation?.account;
+    busy ??= account;
+    const goOn = () => run.call(this, client, ...rest);
+    return account !== undefined && account === busy ? turn.promise.then(goOn) : goOn();
+  };
+  stack.defer(turn.resolve);
+  const list = peer.ask("GET /v1/names");
+  await eventually("it waits for its turn", () => busy);
+  for (const request of ["GET /livez", "GET /readyz", `POST /v1/locks/${lock}/renew`]) {
+    equal((await within(request, peer.ask(request, { key }))).status, 200);
+  }
+  turn.resolve();
+  equal((await list).status, 200);
+});
+
 Deno.test("[P-86] requests over HTTP whose bodies end at once have one share of the time", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);

@@ -3,6 +3,7 @@ import { deepEqual, doesNotMatch, equal, match, ok, rejects } from "node:assert/
 import { once } from "node:events";
 import { Socket } from "node:net";
 import { connect as connectTls } from "node:tls";
+import { connect } from "../../client/mod.ts";
 import { Port } from "../../server/transport/port.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
 import { hasOpenssl, startTlsDaemon } from "../support/certificates.ts";
@@ -69,6 +70,38 @@ Deno.test("[P-88] [I-11] thousands of silent connections keep nobody out: the ol
   const cuts = daemon.log.filter(({ event }) => event === "connection.cut");
   ok(cuts.length > 0 && cuts.length < 1_000, "told, and not for each");
   for (const socket of silent) socket.close();
+});
+
+Deno.test("[P-88] connections that begin no TLS, or do not finish it, keep nobody out", {
+  ignore: !hasOpenssl(),
+}, async () => {
+  await using daemon = await startTlsDaemon(["--connections-max", "300", "--hello-timeout", "1h"]);
+  await using holder = await connect(daemon.url, { ca: daemon.ca });
+  const held = await holder.acquire("held");
+  // Each request has a new connection.
+  using client = Deno.createHttpClient({ caCerts: [daemon.ca], poolMaxIdlePerHost: 0 });
+  const ask = async (path: string, init: RequestInit = {}) => {
+    const response = await fetch(`https://localhost:${daemon.httpPort}${path}`, { client, ...init });
+    const text = await response.text();
+    ok(response.ok, `${path}: ${text}`);
+    return text;
+  };
+  const headers = { "content-type": "application/json" };
+  const body = JSON.stringify({ name: "over-http", ttl: 60_000 });
+  const { lock, key } = JSON.parse(await ask("/v1/locks", { method: "POST", headers, body }));
+  using silent = new DisposableStack();
+  for (let count = 0; count < 2_000; count++) {
+    const socket = silent.use(await Deno.connect({ port: count % 2 ? daemon.httpPort : daemon.tcpPort }));
+    // The head of a handshake record (RFC 8446 section 5.1).
+    if (count % 4 < 2) await socket.write(Uint8Array.of(22, 3, 1, 2, 0));
+  }
+  // First, since it tries again: until all are accepted, they can cut a newer one of their address.
+  await using late = await connect(daemon.url, { ca: daemon.ca });
+  ok(await late.tryAcquire("late"));
+  await ask("/livez");
+  await ask(`/v1/locks/${lock}/renew`, { method: "POST", headers: { "distrilock-key": key } });
+  ok(await held.verify());
+  ok(daemon.log.some(({ event }) => event === "connection.cut"), "they have made room");
 });
 
 Deno.test("[P-88] those that ask for pages without end, and do not read them, make room", async () => {
@@ -757,6 +790,52 @@ Deno.test("a connection that was reset before it is accepted holds up no other, 
   });
   await within("the accept", served);
   deepEqual(failures, []);
+});
+
+Deno.test("health checks that reset their connections are no reason for a warning", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path);
+  const sockets = openSockets(daemon.pid);
+  const checks = [
+    [daemon.tcpPort, ""],
+    [daemon.tcpPort, `${JSON.stringify(HELLO)}\n`],
+    [daemon.httpPort, ""],
+    [daemon.httpPort, "GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n"],
+  ] as const;
+  const logged = daemon.log.length;
+  for (const [port, text] of checks) {
+    const socket = new Socket().connect(port, "127.0.0.1");
+    await eventually("it is accepted", () => openSockets(daemon.pid) > sockets);
+    if (text) await Promise.all([once(socket, "data"), socket.write(text)]);
+    await once(socket.resetAndDestroy(), "close");
+    await socketsBackTo(sockets, daemon.pid);
+  }
+  daemon.kill("SIGTERM");
+  await eventually("its last line", () => daemon.log.some(({ event }) => event === "daemon.stopped"));
+  deepEqual(daemon.log.slice(logged).filter(({ level }) => level !== "info"), []);
+});
+
+Deno.test("a wait outlasts --request-timeout, also behind an answered request of its connection", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path, ["--request-timeout", "1s"]);
+  const holder = await lockOverHttp(daemon, "a");
+  const health = "GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n";
+  const body = JSON.stringify({ name: "a", mode: "PR", wait: 600_000 });
+  const head = ["POST /v1/locks HTTP/1.1", "Host: localhost", "Content-Type: application/json"];
+  const wait = [...head, `Content-Length: ${body.length}`, "Connection: close", "", body].join("\r\n");
+  using sockets = new DisposableStack();
+  const send = async (first: string, second = "") => {
+    const socket = sockets.use(await Deno.connect({ port: daemon.httpPort }));
+    await socket.write(new TextEncoder().encode(first));
+    await socket.read(new Uint8Array(4_096));
+    await socket.write(new TextEncoder().encode(second));
+    return socket;
+  };
+  const waiters = [await send(health + wait), await send(health, wait)];
+  // Two that came later and ask no more are cut, one after the other: then every time of the port is over.
+  for (const which of ["first", "second"]) await within(`the ${which} cut`, readToEnd(await send(health)));
+  equal(await holder.release(), 200);
+  for (const socket of waiters) match(await within("its grant", readToEnd(socket)), /HTTP\/1.1 201 /);
 });
 
 Deno.test("[P-61] one address cannot have all connections when descriptors allow fewer than were asked", async () => {
