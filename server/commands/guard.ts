@@ -4,13 +4,13 @@
  *
  * @module
  */
-import { resolve } from "node:path";
 import { holderText, printData, tell } from "../../client/cli/output.ts";
 import type { Client } from "../../client/client.ts";
 import { UsageError, type Words } from "../../client/cli/command.ts";
 import { ASKING } from "../../client/cli/session.ts";
 import { isAtOrAbove } from "../lock/paths.ts";
 import {
+  absolutePath,
   describeLock,
   type Holders,
   holdersAround,
@@ -100,7 +100,7 @@ export function readHookPaths(text: string): string[] {
     : [input?.file_path ?? input?.notebook_path ?? input?.path];
   // The hook may run in another directory than the agent.
   return paths.filter((path) => typeof path === "string")
-    .map((path) => typeof cwd === "string" ? resolve(cwd, path) : path);
+    .map((path) => typeof cwd === "string" ? absolutePath(cwd, path) : path);
 }
 
 /** The lines of a patch that name its files. */

@@ -11,7 +11,7 @@
  */
 import { existsSync } from "node:fs";
 import { hostname } from "node:os";
-import { basename, dirname, join, relative, resolve } from "node:path";
+import { basename, dirname, isAbsolute, join, relative, resolve } from "node:path";
 import type { Client } from "../../client/client.ts";
 import { type ProcessRow, readProcess } from "../../client/cli/child.ts";
 import { type OptionSpec, UsageError, type Words } from "../../client/cli/command.ts";
@@ -58,8 +58,9 @@ export function findRepository(words: Words): Repository {
 /** Finds the repositories that a path is in, the nearest first: it may have been claimed in any of them. */
 export function repositoriesOf(words: Words, path: string): Repository[] {
   const here = findRepository(words);
-  const roots = new Set(rootsAbove(withoutLinks(resolve(path))));
-  if (targetIn(here, resolve(path))) roots.add(here.root);
+  const absolute = absolutePath(Deno.cwd(), path);
+  const roots = new Set(rootsAbove(withoutLinks(absolute)));
+  if (targetIn(here, absolute)) roots.add(here.root);
   return [...roots].map((root) => {
     const isInner = root.startsWith(`${here.root}/`) && isThere(join(here.root, ".git"));
     return repositoryAt(words, root, { isSubmodule: isInner && !isTreeOf(here, root) });
@@ -68,7 +69,7 @@ export function repositoriesOf(words: Words, path: string): Repository[] {
 
 /** Returns the nearest working tree of a repository that has a path: it may be beside this one, or in it. */
 export function treeOf(repository: Repository, path: string): Repository {
-  const absolute = resolve(repository.root, path);
+  const absolute = absolutePath(repository.root, path);
   const trees = [absolute, dirname(absolute)].flatMap((each) => rootsAbove(withoutLinks(each)));
   return { ...repository, root: trees.find((tree) => isTreeOf(repository, tree)) ?? repository.root };
 }
@@ -147,7 +148,7 @@ function isMissing(error: unknown): boolean {
  */
 export function lockOfPath(repository: Repository, path: string, from: string = Deno.cwd()): string {
   const { root, name } = repository;
-  const target = targetIn(repository, resolve(from, path));
+  const target = targetIn(repository, absolutePath(from, path));
   if (target === undefined) throw new UsageError(`Cannot use ${path}: it is outside of ${root}`);
   const inside = relative(root, target);
   const lock = lockNameOf(inside === "" ? name : `${name}/${inside}`);
@@ -162,6 +163,12 @@ function targetIn({ root }: Repository, path: string): string | undefined {
 
 /** Most links that are followed in one path, as in path_resolution(7). */
 const LINKS_MAX = 40;
+
+/** Resolves a path as the kernel does: `..` after a link leads above its target (path_resolution(7)). */
+export function absolutePath(from: string, path: string): string {
+  const step = (at: string, part: string) => part === ".." ? dirname(withoutLinks(at)) : resolve(at, part);
+  return path.split("/").reduce(step, isAbsolute(path) ? "/" : resolve(from));
+}
 
 /** Resolves the links in a path whose end may not exist yet: a write through a link creates its target. */
 function withoutLinks(path: string, linksLeft = LINKS_MAX): string {

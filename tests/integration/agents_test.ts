@@ -242,7 +242,14 @@ Deno.test("a link stands for its target, also a missing one; for itself when it 
   for (const path of [...Object.keys(links), "chain/user.ts"]) {
     match(await other.ask("claim", { paths: [path], reason: "r" }), /it is taken/, path);
   }
-  equal((await other.ask("hook", "chain") as unknown as { code: number }).code, 2);
+  // One step up from this link is `src/db`, not the top of the repository.
+  Deno.mkdirSync(`${repository.path}/src/db/deep`, { recursive: true });
+  Deno.symlinkSync("src/db/deep", `${repository.path}/deep`);
+  match(await other.ask("claim", { paths: ["deep/../user.ts"], reason: "r" }), /it is taken/);
+  const inLink = { cwd: `${repository.path}/deep`, tool_input: { file_path: "../user.ts" } };
+  for (const path of ["chain", "deep/../user.ts", inLink]) {
+    equal((await other.ask("hook", path) as unknown as { code: number }).code, 2, JSON.stringify(path));
+  }
   deepEqual(await one.ask("guard", "outside"), { code: 0, text: "outside is yours\n" });
 });
 
