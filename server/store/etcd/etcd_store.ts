@@ -547,13 +547,13 @@ export class EtcdStore implements Store {
     readonly values: Outcome["answers"];
   }): Promise<void> {
     const texts = taken.map((_name, index) => values[index]?.entries[0]?.value ?? "");
-    // Only the mirror knows whether a writer lives.
+    // Only the mirror knows whether a writer lives. It has the values then: the writer may have released since.
     const mayLive = texts.some((text) => mayBeWritten(parseBlock(text), request));
-    if (mayLive) await this.reached(created, BLOCKER_MS);
+    const isMirrored = mayLive && await this.reached(created, BLOCKER_MS);
     request.places = request.places.filter(({ name }) => taken.includes(name));
     request.places.forEach((place, index) => {
       place.created = place.token = created;
-      place.value = this.#mirror.valueFor(place.name, request, texts[index]);
+      place.value = this.#mirror.valueFor(place.name, request, isMirrored ? undefined : texts[index]);
     });
   }
 
@@ -1077,11 +1077,11 @@ export class EtcdStore implements Store {
     if (created > own.created) this.#finishConversion(conversion, created);
   }
 
-  /** Resolves to the value block that etcd has answered, when the mirror knows whether its writer lives. */
-  async #blockFor(conversion: LocalConversion, { answers, revision }: Outcome): Promise<string> {
+  /** Resolves to the value block that etcd has answered; undefined where the mirror knows better. */
+  async #blockFor(conversion: LocalConversion, { answers, revision }: Outcome): Promise<string | undefined> {
     const text = answers.at(-1)?.entries[0]?.value ?? "";
-    if (mayBeWritten(parseBlock(text), conversion)) await this.reached(revision, BLOCKER_MS);
-    return text;
+    const mayLive = mayBeWritten(parseBlock(text), conversion);
+    return mayLive && await this.reached(revision, BLOCKER_MS) ? undefined : text;
   }
 
   /** Without `block`, the mirror has the value block. */

@@ -293,6 +293,24 @@ Deno.test("[P-59] EtcdStore calls a value valid as long as its writer lives, and
   }
 });
 
+for (const how of ["acquire", "convert"]) {
+  Deno.test(`[P-59] EtcdStore takes a writer that releases during a grant in CR for no dead one (${how})`, async () => {
+    await using stage = await LateStage.after("a 1 NL -> +a1\nb 1 PW -> +b1");
+    stage.home(B).setValue({ session: B, request: 2, lock: 1, value: "good" }, 0);
+    await stage.until("value-set b2");
+    stage.setPatience(NEVER_MS);
+    const asked = { session: A, request: 2, mode: "CR", waitMs: 0 } as const;
+    if (how === "acquire") stage.home(A).acquire({ ...asked, names: ["x"] }, 0);
+    else stage.home(A).convert({ ...asked, lock: 1 }, 0);
+    await turnsPass(10);
+    await stage.release(B, 1);
+    await stage.catchUp();
+    const { last } = stage;
+    ok(last?.type === "granted" || last?.type === "converted");
+    deepEqual(last.type === "granted" ? last.fenced[0].value : last.value, { text: "good", valid: true });
+  });
+}
+
 Deno.test("[I-9] EtcdStore finds the same victim of a circle in a list of all keys as by events", async () => {
   await using stage = await LateStage.after(`
     a 1 PR x owner o -> +a1
