@@ -13,6 +13,9 @@ import type { Resource } from "./resource.ts";
 
 const SLOT = /\*(\d+)$/;
 
+/** After a name it stands for all its slots but the first, in a question to the store: `api*+`. */
+export const OTHER_SLOTS = "*+";
+
 /** Lists the names of the slots of a name. */
 export function slotNames(name: string, slots: number): string[] {
   return Array.from({ length: slots }, (_, slot) => slot === 0 ? name : `${name}*${slot}`);

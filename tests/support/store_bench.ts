@@ -53,7 +53,7 @@ export interface BenchAcquire {
   readonly graceMs?: number;
   /** The account of its session, if it is new. By default all have the same. */
   readonly account?: string;
-  readonly terms?: Pick<Acquire, "reason" | "ttlMs" | "yieldNotice">;
+  readonly terms?: Partial<Pick<Acquire, "reason" | "ttlMs" | "yieldNotice" | "names" | "slots" | "take">>;
 }
 
 /** 2026-06-01T00:00:00Z, where the clocks of a bench begin. */

@@ -11,6 +11,7 @@
  * @module
  */
 import type { Fault } from "../../../client/protocol/codes.ts";
+import { SLOTS_MAX } from "../../../client/protocol/limits.ts";
 import type { Guarantee, Party, ValueBlock } from "../../../client/protocol/messages.ts";
 import { type Mode, MODES } from "../../../client/protocol/modes.ts";
 import { errnoClass, errnoText, lockRefused } from "../../../ffi/errno.ts";
@@ -31,6 +32,7 @@ import type { Break, SessionId, SetValue } from "../../lock/commands.ts";
 import { compatible, covers, coversAny, MODE_BIT, union as unionOf } from "../../lock/mode.ts";
 import { isBelow } from "../../lock/paths.ts";
 import type { LockRequest, Place } from "../../lock/request.ts";
+import { OTHER_SLOTS, slotNames } from "../../lock/slots.ts";
 import { GraceMarks, hasMarks, type Runs, type Slots } from "./grace_marks.ts";
 import { type Asker, Journals, type TakenSession } from "./journal.ts";
 import { Ledger, LedgerBusyError, LedgerError } from "./ledger.ts";
@@ -674,9 +676,24 @@ export class LocalClaims implements Claims {
 
   /** Returns what other processes hold now, or held when they died, until the end of their graces. */
   outside(name: string): Outside {
+    if (name.endsWith(OTHER_SLOTS)) return this.#outsideInSlots(name.slice(0, -OTHER_SLOTS.length));
     const seen = this.#files.look(name, (fd) => this.#outsideIn(fd, name));
     if (typeof seen !== "number") return seen ?? NOTHING_OUTSIDE;
     return unknownOutside(name, `its file cannot be read, ${errnoText(-seen)}`);
+  }
+
+  /** Does the same for the first slot after slot 0 that others hold. */
+  #outsideInSlots(name: string): Outside {
+    for (const slot of slotNames(name, SLOTS_MAX).slice(1)) {
+      const seen = this.#files.look(slot, (fd) => this.#outsideIn(fd, slot));
+      if (typeof seen === "number") {
+        return unknownOutside(name, `the file of a slot cannot be read, ${errnoText(-seen)}`);
+      }
+      if (seen?.mode) return seen;
+      // Slots are tried in their order. So where files stay, as on NFS, the first missing one ends the search.
+      if (!seen && this.#files.areKept) break;
+    }
+    return NOTHING_OUTSIDE;
   }
 
   /** Does the same with the open file; a negative error number when that fails. */

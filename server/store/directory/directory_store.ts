@@ -30,7 +30,7 @@ import {
 import type { Break, EffectSink, LockCommand, Renew, SessionId, SessionTerms } from "../../lock/commands.ts";
 import { TRY_ADMISSION_MS } from "../../lock/claims.ts";
 import { isRelated, meetingPoints } from "../../lock/paths.ts";
-import { named, refuseBreak, toBreak, withoutSlot } from "../../lock/slots.ts";
+import { named, OTHER_SLOTS, refuseBreak, resourcesOf, toBreak, withoutSlot } from "../../lock/slots.ts";
 import type { ContinuedRequest, LockRequest, SessionLocks } from "../../lock/request.ts";
 import { LockTable } from "../../lock/table.ts";
 import {
@@ -519,7 +519,7 @@ export class DirectoryStore extends LockTable implements Store {
         ...(paths.length > 0 ? { paths } : {}),
       });
     });
-    this.#arbiter.look([name, ...meetings], now, answer, session);
+    this.#look(name, meetings, { session, now }, answer);
   }
 
   explain(session: SessionId, request: number, name: string, now: number): void {
@@ -531,7 +531,26 @@ export class DirectoryStore extends LockTable implements Store {
       if (fault) this.#emit({ type: "refused", session, request, ...fault });
       else this.#emit({ type: "explained", session, request, names: explained });
     });
-    this.#arbiter.look([...new Set([...own, ...names])], now, answer, session);
+    this.#look(name, [...own, ...names], { session, now }, answer);
+  }
+
+  /** Reads the locks of other processes on a name and on others. The name is not free while a slot is held. */
+  #look(
+    name: string,
+    others: readonly string[],
+    { session, now }: { readonly session: SessionId; readonly now: number },
+    done: (outsideOf: Outsiders) => void,
+  ): void {
+    const names = [...new Set([name, ...others])];
+    // On NFS this daemon's own slots would look like those of another one.
+    const isHere = resourcesOf(this.resources, name).some(({ held }) => held.first);
+    if (isHere) return this.#arbiter.look(names, now, done, session);
+    const slots = name + OTHER_SLOTS;
+    const withSlots = (outsideOf: Outsiders) => (each: string) => {
+      const outside = outsideOf(each);
+      return each !== name || outside.mode || outside.fault ? outside : outsideOf(slots);
+    };
+    this.#arbiter.look([...names, slots], now, (outsideOf) => done(withSlots(outsideOf)), session);
   }
 
   /**

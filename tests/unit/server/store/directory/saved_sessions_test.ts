@@ -2300,6 +2300,35 @@ onEach("[I-16] waits keep their order over two restarts, whenever their clients 
   deepEqual(waiting.map(({ session }) => session), ["first", "second", "third"]);
 });
 
+onEach(
+  "[P-40] [P-104] a name is not free while another daemon, even a dead one, has a slot",
+  (saves) => {
+    using bench = new StoreBench();
+    const [one, other] = [bench.daemon(saves), bench.daemon(saves)];
+    const terms = { names: slotNames("x", 3), slots: 3, take: 1 };
+    const take = (request: number) => one.grant(request, "EX", { session: "g", graceMs: GRACE_MS, terms });
+    const [, , token] = [take(1), take(2), take(3)];
+    for (const request of [1, 2]) one.release(request, "g");
+    bench.pass(60_000);
+    const told = () => {
+      other.store.who("s" as SessionId, 1, "x", bench.nowMs);
+      other.store.explain("s" as SessionId, 2, "x", bench.nowMs);
+      other.work();
+      const [who, explained] = other.effects.splice(-2);
+      ok(who?.type === "described" && explained?.type === "explained");
+      return [who, explained.names[0]!].map(({ outside, outsideHolder }) => [outside, outsideHolder?.slot]);
+    };
+    deepEqual(told(), [["EX", 2], ["EX", 2]]);
+    equal(one.outside(), null, "its own slots are not outside");
+    one.kill();
+    deepEqual(told(), [["EX", 2], ["EX", 2]]);
+    const broken = { session: "s" as SessionId, request: 3, name: "x", token, slot: 2, reason: "gone" };
+    other.store.break(broken, bench.nowMs);
+    other.work();
+    deepEqual(told(), [[null, undefined], [null, undefined]]);
+  },
+);
+
 Deno.test("[P-104] a slot that was lost over a restart is told by its name", () => {
   using bench = new StoreBench();
   const one = bench.daemon({ saves: true });
