@@ -690,7 +690,7 @@ export class LocalClaims implements Claims {
         return unknownOutside(name, `the file of a slot cannot be read, ${errnoText(-seen)}`);
       }
       if (seen?.mode) return seen;
-      // Slots are tried in their order. So where files stay, as on NFS, the first missing one ends the search.
+      // Slots are tried in order. So where files stay, as on NFS, the first missing one ends the search.
       if (!seen && this.#files.areKept) break;
     }
     return NOTHING_OUTSIDE;

@@ -534,7 +534,7 @@ export class DirectoryStore extends LockTable implements Store {
     this.#look(name, [...own, ...names], { session, now }, answer);
   }
 
-  /** Reads the locks of other processes on a name and on others. The name is not free while a slot is held. */
+  /** Reads what other processes hold of a name, in any of its slots, and of further names. */
   #look(
     name: string,
     others: readonly string[],

@@ -547,7 +547,7 @@ export class EtcdStore implements Store {
     readonly values: Outcome["answers"];
   }): Promise<void> {
     const texts = taken.map((_name, index) => values[index]?.entries[0]?.value ?? "");
-    // Only the mirror knows whether a writer lives. It has the values then: the writer may have released since.
+    // Only the mirror knows whether a writer lives. Its values count then: the writer may have released.
     const mayLive = texts.some((text) => mayBeWritten(parseBlock(text), request));
     const isMirrored = mayLive && await this.reached(created, BLOCKER_MS);
     request.places = request.places.filter(({ name }) => taken.includes(name));
