@@ -8,7 +8,7 @@
  *
  * @module
  */
-import { lstatSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { existsSync, lstatSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { abortingWith, onAbort } from "../abort.ts";
 import { dialer } from "../address.ts";
 import type { Client } from "../client.ts";
@@ -24,7 +24,7 @@ import { EXIT_CODES, UsageError, type Words } from "./command.ts";
 import { acquireLock, withSignals } from "./lock.ts";
 import { type LockPlan, readLockPlan } from "./lock_options.ts";
 import { durationText, printData, process, tell } from "./output.ts";
-import { connectTo, inTime, REACH_MS, readServers, type Servers } from "./session.ts";
+import { connectTo, inTime, REACH_MS, readServers, type Servers, tellIfSlow } from "./session.ts";
 
 /** Shortest `--ttl`: that of a grace, in milliseconds. */
 const TTL_MS_MIN = 1_000;
@@ -45,16 +45,12 @@ export async function acquire(words: Words): Promise<number> {
   const plan = readLockPlan(words, ["distrilock acquire"]);
   const servers = readServers(words);
   const keyFile = words.text("key-file");
-  if (keyFile !== undefined) await beginKeyFile(keyFile, servers);
+  const { isQuiet } = plan;
+  if (keyFile !== undefined) await tellIfSlow(beginKeyFile(keyFile, servers), { ...servers, isQuiet });
   let isAcquired = false;
   try {
     return await withSignals(plan, async ({ waiting: signal }) => {
-      const client = await connectTo(servers, {
-        grace: ttlMs,
-        reconnect: true,
-        signal,
-        isQuiet: plan.isQuiet,
-      });
+      const client = await connectTo(servers, { grace: ttlMs, reconnect: true, signal, isQuiet });
       try {
         const text = keyText(client, await take(client, { plan, ttlMs, servers, signal }));
         if (keyFile === undefined && !await printData(text)) {
@@ -128,7 +124,7 @@ function keyText(client: Client, lock: Lock): string {
 export async function renew(words: Words): Promise<number> {
   const key = readKey(words);
   if (key === undefined) {
-    tell("Cannot renew the lock: there is no key in the file, so it was not acquired, or was released");
+    tell(`Cannot renew the lock: ${noKeyText(words)}, so it was not acquired, or was released`);
     return EXIT_CODES.lost;
   }
   const found = await withSession(key, readServers(words), async ({ requests, hello: { locks = [] } }) => {
@@ -142,7 +138,7 @@ export async function renew(words: Words): Promise<number> {
 export async function release(words: Words): Promise<number> {
   const key = readKey(words);
   if (key === undefined) {
-    tell("there is no key in the file: nothing to release");
+    tell(`${noKeyText(words)}: nothing to release`);
     return EXIT_CODES.ok;
   }
   let wasHeld = false;
@@ -179,7 +175,7 @@ async function withSession(
   let session: ResumedSession;
   for (let round = 0;; round++) {
     try {
-      session = await resume(key, servers);
+      session = await tellIfSlow(resume(key, servers), servers);
     } catch (error) {
       if (!(error instanceof LockError) || error.code !== "SESSION_GONE") throw error;
       if (mayBeGone()) return "held";
@@ -297,6 +293,11 @@ function readKey(words: Words): Resume | undefined {
       ? "Cannot find the lock: want --key-file PATH, or DISTRILOCK_KEY exported as distrilock acquire printed it"
       : `Cannot use --key-file ${path}: distrilock acquire did not write it`,
   );
+}
+
+function noKeyText(words: Words): string {
+  const path = words.text("key-file") ?? "";
+  return existsSync(path) ? `there is no key in ${path}` : `there is no file ${path}`;
 }
 
 /** Finds the key in the lines that `acquire` wrote. */

@@ -49,7 +49,7 @@ export type ClientOptions =
   & Pick<ConnectOptions, "name" | "grace" | "reconnect" | "signal" | "connectTimeoutMs">
   & {
     readonly visit?: boolean;
-    /** Says only at a terminal that no daemon answers yet. */
+    /** See {@link tellIfSlow}. */
     readonly isQuiet?: boolean;
   };
 
@@ -75,25 +75,28 @@ export async function connectTo(
   const host = hostname();
   // Others are told whom to ask.
   const name = process.env.USER || process.env.LOGNAME || ofUser(() => userInfo().username) || "distrilock";
-  const isTold = options.reconnect && (isatty(2) || !isQuiet);
+  const connecting = connectWith(addresses, {
+    name: textFault(name) === undefined ? name : "distrilock",
+    host: textFault(host) === undefined ? host : undefined,
+    pid: process.pid,
+    accessKey,
+    ca,
+    ...options,
+    connectTimeoutMs: connectTimeoutMs ?? options.connectTimeoutMs ?? REACH_MS,
+  }, { visit: visit || undefined });
+  return await (options.reconnect ? tellIfSlow(connecting, { addresses, isQuiet }) : connecting);
+}
+
+/** Waits until a daemon is reached, and says so if that takes long; with `isQuiet` only at a terminal. */
+export function tellIfSlow<T>(
+  reaching: Promise<T>,
+  { addresses, isQuiet }: Pick<Servers, "addresses"> & { readonly isQuiet?: boolean | undefined },
+): Promise<T> {
+  if (isQuiet && !isatty(2)) return reaching;
   const where = addresses.map(({ href }) => href).join(" or ");
   const tellSilence = () => tell(`no daemon answers yet at ${where}, still trying`);
-  const silence = isTold
-    ? setTimeout(tellSilence, isatty(2) ? SILENCE_MS : UNATTENDED_SILENCE_MS)
-    : undefined;
-  try {
-    return await connectWith(addresses, {
-      name: textFault(name) === undefined ? name : "distrilock",
-      host: textFault(host) === undefined ? host : undefined,
-      pid: process.pid,
-      accessKey,
-      ca,
-      ...options,
-      connectTimeoutMs: connectTimeoutMs ?? options.connectTimeoutMs ?? REACH_MS,
-    }, { visit: visit || undefined });
-  } finally {
-    clearTimeout(silence);
-  }
+  const silence = setTimeout(tellSilence, isatty(2) ? SILENCE_MS : UNATTENDED_SILENCE_MS);
+  return reaching.finally(() => clearTimeout(silence));
 }
 
 /** Returns what the system knows of the user; "" when that has no entry there, as in a container. */

@@ -70,7 +70,10 @@ for (const store of ["directory", "etcd"]) {
         await run(url, `release --key-file ${keyFile}`, 0);
         deepEqual((await client.who("deploy")).held, []);
         // The last step of a job runs in any case.
-        match((await run(url, `release --key-file ${keyFile}`, 0)).errors, /nothing to release/);
+        match(
+          (await run(url, `release --key-file ${keyFile}`, 0)).errors,
+          /no file \/\S+: nothing to release/,
+        );
         await run(url, `renew --key-file ${keyFile}`, 76);
       }, cluster ? ["--etcd", cluster.urls] : []);
     },
@@ -184,7 +187,7 @@ Deno.test("acquire leaves neither a lock nor a key behind when it is ended while
     await held.release();
     const { held: [orphan] } = await client.who("deploy");
     ok(orphan!.expires! - Date.now() < 60_000);
-    match((await run(url, `release --key-file ${keyFile}`, 0)).errors, /nothing to release/);
+    match((await run(url, `release --key-file ${keyFile}`, 0)).errors, /no key in \/\S+: nothing to release/);
   }));
 
 Deno.test("acquire leaves the key of a lock that is still held, and replaces one of no use", () =>

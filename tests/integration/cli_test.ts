@@ -656,8 +656,12 @@ Deno.test("without a terminal a command says that no daemon answers yet, unless 
   const server = `distrilock://127.0.0.1:${freePorts(1)[0]}`;
   await using stack = new AsyncDisposableStack();
   const start = (line: string) => stack.use(startCommand(server, line.split(" ")));
+  using directory = temporaryDirectory();
+  const key = `--key-file ${directory.path}/key`;
+  Deno.writeTextFileSync(`${directory.path}/key`, `${"A".repeat(16)}.${"B".repeat(32)}\n`);
   const quiet = ["lock a -q -- true", "acquire a -q --ttl 1m", "once a --every 1d -- true"].map(start);
-  for (const command of ["lock a -n -- true", "acquire a --ttl 1m"].map(start)) {
+  const loud = ["lock a -n -- true", "acquire a --ttl 1m", `acquire a --ttl 1m ${key}`, `release ${key}`];
+  for (const command of loud.map(start)) {
     await eventually("a word", () => command.errors.endsWith("\n"), 10_000 + NEVER_MS);
     equal(command.errors, `distrilock: no daemon answers yet at ${server}, still trying\n`);
   }
