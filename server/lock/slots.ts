@@ -55,6 +55,13 @@ export function slotsOf({ held, queue }: Resource): number | undefined {
   return (held.first ?? queue?.inOrder().next().value)?.request.wanted.slots;
 }
 
+/** Lists the slots after the first that other daemons may hold. Only users of a name know their number. */
+export function slotsElsewhere(resources: ReadonlyMap<string, Resource>, name: string): string[] {
+  const used = resourcesOf(resources, name).find(({ empty }) => !empty);
+  if (!used) return [name + OTHER_SLOTS];
+  return slotNames(name, slotsOf(used) ?? 1).slice(1).filter((slot) => !resources.get(slot)?.held.first);
+}
+
 /**
  * Returns a refusal if others use one of the names with another number of slots. `isSlotted` says whether any
  * slot of a name but the first may be in use.

@@ -30,7 +30,7 @@ import {
 import type { Break, EffectSink, LockCommand, Renew, SessionId, SessionTerms } from "../../lock/commands.ts";
 import { TRY_ADMISSION_MS } from "../../lock/claims.ts";
 import { isRelated, meetingPoints } from "../../lock/paths.ts";
-import { named, OTHER_SLOTS, refuseBreak, resourcesOf, toBreak, withoutSlot } from "../../lock/slots.ts";
+import { named, refuseBreak, slotsElsewhere, toBreak, withoutSlot } from "../../lock/slots.ts";
 import type { ContinuedRequest, LockRequest, SessionLocks } from "../../lock/request.ts";
 import { LockTable } from "../../lock/table.ts";
 import {
@@ -541,16 +541,14 @@ export class DirectoryStore extends LockTable implements Store {
     { session, now }: { readonly session: SessionId; readonly now: number },
     done: (outsideOf: Outsiders) => void,
   ): void {
-    const names = [...new Set([name, ...others])];
-    // On NFS this daemon's own slots would look like those of another one.
-    const isHere = resourcesOf(this.resources, name).some(({ held }) => held.first);
-    if (isHere) return this.#arbiter.look(names, now, done, session);
-    const slots = name + OTHER_SLOTS;
+    const slots = slotsElsewhere(this.resources, name);
     const withSlots = (outsideOf: Outsiders) => (each: string) => {
       const outside = outsideOf(each);
-      return each !== name || outside.mode || outside.fault ? outside : outsideOf(slots);
+      if (each !== name || outside.mode || outside.fault) return outside;
+      return slots.values().map(outsideOf).find(({ mode, fault }) => mode || fault) ?? outside;
     };
-    this.#arbiter.look([...names, slots], now, (outsideOf) => done(withSlots(outsideOf)), session);
+    const names = [...new Set([name, ...others, ...slots])];
+    this.#arbiter.look(names, now, (outsideOf) => done(withSlots(outsideOf)), session);
   }
 
   /**

@@ -2322,6 +2322,8 @@ onEach(
     equal(one.outside(), null, "its own slots are not outside");
     one.kill();
     deepEqual(told(), [["EX", 2], ["EX", 2]]);
+    other.grant(4, "EX", { session: "here", terms });
+    deepEqual(told(), [["EX", 2], ["EX", 2]], "also beside a slot that is held here");
     const broken = { session: "s" as SessionId, request: 3, name: "x", token, slot: 2, reason: "gone" };
     other.store.break(broken, bench.nowMs);
     other.work();
