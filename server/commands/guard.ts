@@ -4,6 +4,7 @@
  *
  * @module
  */
+import { resolve } from "node:path";
 import { holderText, printData, tell } from "../../client/cli/output.ts";
 import type { Client } from "../../client/client.ts";
 import { UsageError, type Words } from "../../client/cli/command.ts";
@@ -26,7 +27,9 @@ const REFUSED = 2;
 
 export async function guard(words: Words): Promise<number> {
   const isHook = words.has("hook");
-  const paths = isHook ? readHookPaths(await new Response(Deno.stdin.readable).text()) : words.operands;
+  const paths = isHook
+    ? new Set(readHookPaths(await new Response(Deno.stdin.readable).text()).flatMap(readingsOf))
+    : words.operands;
   const clients = new Map<string, Client>();
   let code = 0;
   try {
@@ -61,6 +64,11 @@ export async function guard(words: Words): Promise<number> {
   } finally {
     for (const client of clients.values()) await client.close();
   }
+}
+
+/** Returns what a tool may take a path for: some remove `link/..` before the kernel sees it. */
+function readingsOf(path: string): string[] {
+  return [absolutePath(Deno.cwd(), path), resolve(path)];
 }
 
 /** Tells who else holds a lock, if anybody does, and whether the one that asks has claimed it. */
@@ -100,7 +108,7 @@ export function readHookPaths(text: string): string[] {
     : [input?.file_path ?? input?.notebook_path ?? input?.path];
   // The hook may run in another directory than the agent.
   return paths.filter((path) => typeof path === "string")
-    .map((path) => typeof cwd === "string" ? absolutePath(cwd, path) : path);
+    .map((path) => typeof cwd === "string" && !path.startsWith("/") ? `${cwd}/${path}` : path);
 }
 
 /** The lines of a patch that name its files. */

@@ -11,7 +11,6 @@ import { StdioServerTransport } from "@modelcontextprotocol/sdk/server/stdio.js"
 import type { RequestHandlerExtra } from "@modelcontextprotocol/sdk/shared/protocol.js";
 import type { ServerNotification, ServerRequest } from "@modelcontextprotocol/sdk/types.js";
 import { hostname } from "node:os";
-import { resolve } from "node:path";
 import process from "node:process";
 import { z } from "zod";
 import type { Client } from "../../client/client.ts";
@@ -27,6 +26,7 @@ import { distinct } from "../lock/answers.ts";
 import { compatible } from "../lock/mode.ts";
 import { isAtOrAbove, namesOfPaths } from "../lock/paths.ts";
 import {
+  absolutePath,
   agentOwner,
   describeLock,
   findRepository,
@@ -241,7 +241,7 @@ class Claims {
         },
       });
       this.#held.set(id, lock);
-      this.#paths.set(lock, paths.map((path) => resolve(this.#repository.root, path)));
+      this.#paths.set(lock, paths.map((path) => absolutePath(this.#repository.root, path)));
       lock.signal.addEventListener("abort", () => {
         if (!this.#held.delete(id)) return;
         const news = `You lost claim ${id}, ${this.#describe(lock.names)}: do not write there any more`;
@@ -286,7 +286,7 @@ class Claims {
   #claimsOf({ paths, names }: Pick<Wish, "paths" | "names">): Lock[] {
     const held = [...this.#held.values()];
     const claimedAs = (path: string) =>
-      held.filter((lock) => this.#paths.get(lock)?.includes(resolve(this.#repository.root, path)));
+      held.filter((lock) => this.#paths.get(lock)?.includes(absolutePath(this.#repository.root, path)));
     const locks = this.#locksOf({ paths: paths.filter((path) => claimedAs(path).length === 0), names });
     return [
       ...paths.flatMap(claimedAs),

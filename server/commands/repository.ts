@@ -150,9 +150,11 @@ export function lockOfPath(repository: Repository, path: string, from: string = 
   const { root, name } = repository;
   const target = targetIn(repository, absolutePath(from, path));
   if (target === undefined) throw new UsageError(`Cannot use ${path}: it is outside of ${root}`);
-  const inside = relative(root, target);
-  const lock = lockNameOf(inside === "" ? name : `${name}/${inside}`);
-  return lock.length > LOCK_NAME_BYTES_MAX ? lockOfPath(repository, dirname(target)) : lock;
+  for (let inside = relative(root, target) || "."; inside !== "."; inside = dirname(inside)) {
+    const lock = lockNameOf(`${name}/${inside}`);
+    if (lock.length <= LOCK_NAME_BYTES_MAX) return lock;
+  }
+  return lockNameOf(name);
 }
 
 /** Returns what an absolute path stands for in the working tree. A link to the outside stands for itself. */
@@ -164,25 +166,38 @@ function targetIn({ root }: Repository, path: string): string | undefined {
 /** Most links that are followed in one path, as in path_resolution(7). */
 const LINKS_MAX = 40;
 
-/** Resolves a path as the kernel does: `..` after a link leads above its target (path_resolution(7)). */
+/** Makes a path absolute as the kernel does: `..` after a link leads above its target. Its end stays. */
 export function absolutePath(from: string, path: string): string {
-  const step = (at: string, part: string) => part === ".." ? dirname(withoutLinks(at)) : resolve(at, part);
-  return path.split("/").reduce(step, isAbsolute(path) ? "/" : resolve(from));
+  const parts = (isAbsolute(path) ? path : `${from}/${path}`).split("/");
+  const ups = parts.lastIndexOf("..") + 1;
+  return resolve(ups > 0 ? withoutLinks(parts.splice(0, ups).join("/")) : "/", `./${parts.join("/")}`);
 }
 
 /** Resolves the links in a path whose end may not exist yet: a write through a link creates its target. */
-function withoutLinks(path: string, linksLeft = LINKS_MAX): string {
-  let [known, missing] = [path, path];
-  while (!isThere(known)) [known, missing] = [dirname(known), known];
-  const real = Deno.realPathSync(known);
-  try {
-    if (missing !== known && linksLeft > 0 && Deno.lstatSync(missing).isSymlink) {
-      return withoutLinks(resolve(real, Deno.readLinkSync(missing), relative(missing, path)), linksLeft - 1);
+function withoutLinks(path: string): string {
+  const parts = path.split("/").reverse();
+  let real = isAbsolute(path) ? "/" : Deno.cwd();
+  for (let links = 0; parts.length > 0;) {
+    const next = join(real, parts.pop()!);
+    const target = links < LINKS_MAX ? targetOf(next) : undefined;
+    if (target === undefined) real = next;
+    else {
+      links++;
+      parts.push(...target.split("/").reverse());
+      if (isAbsolute(target)) real = "/";
     }
-  } catch (error) {
-    if (!isMissing(error)) throw error;
   }
-  return join(real, relative(known, path));
+  return real;
+}
+
+/** Returns where a link leads; undefined for anything else. */
+function targetOf(path: string): string | undefined {
+  try {
+    return Deno.lstatSync(path).isSymlink ? Deno.readLinkSync(path) : undefined;
+  } catch (error) {
+    if (isMissing(error)) return undefined;
+    throw error;
+  }
 }
 
 /** Returns the lock of something that is no file: a ticket, a port, a build output. */

@@ -247,10 +247,25 @@ Deno.test("a link stands for its target, also a missing one; for itself when it 
   Deno.symlinkSync("src/db/deep", `${repository.path}/deep`);
   match(await other.ask("claim", { paths: ["deep/../user.ts"], reason: "r" }), /it is taken/);
   const inLink = { cwd: `${repository.path}/deep`, tool_input: { file_path: "../user.ts" } };
-  for (const path of ["chain", "deep/../user.ts", inLink]) {
+  Deno.symlinkSync("deep/../missing.ts", `${repository.path}/dangling`);
+  const above = { cwd: `${repository.path}/deep/..`, tool_input: { file_path: "user.ts" } };
+  for (const path of ["chain", "deep/../user.ts", inLink, above, "dangling"]) {
     equal((await other.ask("hook", path) as unknown as { code: number }).code, 2, JSON.stringify(path));
   }
   deepEqual(await one.ask("guard", "outside"), { code: 0, text: "outside is yours\n" });
+});
+
+Deno.test("a path with .. after a link is released as it was claimed, and a hook guards both readings", async () => {
+  using repository = newRepository();
+  await using one = (await Agent.start("first", repository.path)).agent;
+  await using other = (await Agent.start("second", repository.path)).agent;
+  Deno.mkdirSync(`${repository.path}/src/db/deep`, { recursive: true });
+  Deno.symlinkSync("src/db/deep", `${repository.path}/deep`);
+  for (const path of ["a.ts", "deep/../a.ts"]) await one.ask("claim", { paths: [path], reason: "r" });
+  equal(await one.ask("release", { paths: ["deep/../a.ts"] }), "Released src/db/a.ts");
+  const { code, text } = await other.ask("hook", "deep/../a.ts") as unknown as { code: number; text: string };
+  equal(code, 2);
+  match(text, /do not write to a\.ts/);
 });
 
 Deno.test("agents of two clones see each other's claims on a server", async () => {
