@@ -43,7 +43,7 @@ export async function who(words: Words): Promise<void> {
   const [name = ""] = words.operands;
   await withClient(words, async (client) => {
     const report = await client.who(name);
-    await tellIfFree(client, report);
+    tellIfFree(report);
     await printResult(words, report, (look) => partyTable([report], look), client.now());
   });
 }
@@ -55,25 +55,17 @@ export async function explain(words: Words): Promise<void> {
     const names = await client.explain(name);
     await printResult(words, names, ({ nowMs }) => explanationText(names, nowMs), client.now());
     // Only `who` tells of path locks above the name and below it.
-    if (names[0]?.heldCount === 0) await tellIfFree(client, await client.who(name));
+    if (names[0]?.heldCount === 0) tellIfFree(await client.who(name));
   });
 }
 
 /** Says that a name is free, and when the work of `once` was last done. */
-async function tellIfFree(
-  client: Client,
-  { name, heldCount, waitingCount, outside, paths }: NameReport,
-): Promise<void> {
+function tellIfFree({ name, heldCount, waitingCount, outside, paths, done }: NameReport): void {
   if (heldCount + waitingCount > 0 || outside !== null || paths) return;
-  const done = await readValue(client, name).then(
-    (value) => /^(due|done) \S+Z/.test(value?.text ?? "") ? `; its work was ${value?.text}` : "",
-    (error) => {
-      // It takes the right to lock the name, and a daemon in service.
-      if (!(error instanceof LockError)) throw error;
-      return `; whether once has done its work cannot be read (${error.code})`;
-    },
-  );
-  tell(`nobody holds or waits for ${name}${done}`);
+  const time = (ms: number) => new Date(ms).toISOString();
+  const due = done?.due === undefined ? "" : `due ${time(done.due)}, `;
+  const work = done ? `; its work was ${due}done ${time(done.at)} by ${done.by}` : "";
+  tell(`nobody holds or waits for ${name}${work}`);
 }
 
 /** Reads the value of a name, whoever holds it. */

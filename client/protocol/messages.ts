@@ -230,6 +230,8 @@ export interface NameReport extends NameState {
   readonly outsideHolder?: Party;
   /** Holders of path locks above the name, and below it; absent when there are none. */
   readonly paths?: readonly Party[];
+  /** When the work of `once` on the name was last done; absent without such a record. */
+  readonly done?: Done;
 }
 
 /** A holder, with the parties that it waits for while it is being converted. */
@@ -248,7 +250,7 @@ export interface ExplainedWaiter extends Party {
 /**
  * One name with its holders and waiters, and whom they wait for: at most {@link EXPLAIN_PARTIES_MAX} of each.
  */
-export interface ExplainedName extends NameReport {
+export interface ExplainedName extends Omit<NameReport, "done"> {
   readonly held: readonly ExplainedHolder[];
   readonly waiting: readonly ExplainedWaiter[];
 }

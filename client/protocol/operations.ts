@@ -253,7 +253,7 @@ export const OPERATIONS = {
   who: {
     fields: { name: "name" },
     right: "read",
-    answer: NAME_REPORT,
+    answer: { ...NAME_REPORT, done: "done?" },
   },
   /** Explains who waits for whom, beginning with one name. */
   explain: {

@@ -487,8 +487,8 @@ export function messageOf(
       return { push: "lost", lock, name, token, reason, why };
     }
     case "described": {
-      const { request: id, state, outside, outsideHolder, paths } = effect;
-      return { id, ok: true, ...state, outside, outsideHolder, paths };
+      const { request: id, state, outside, outsideHolder, paths, done } = effect;
+      return { id, ok: true, ...state, outside, outsideHolder, paths, done };
     }
     case "explained":
       return { id: effect.request, ok: true, names: effect.names };

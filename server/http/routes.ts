@@ -323,10 +323,9 @@ function nameRoutes(parts: HttpParts): Routes {
     },
     "GET /v1/names/*": ({ client, params }) =>
       askOnce(parts, client, "described", readRest("who", params), (described) => {
-        const { state, outside, outsideHolder, paths } = described;
-        const { held, heldCount, slots = 1 } = state;
-        const isHeld = heldCount >= slots && held.some(({ mode }) => mode !== "NL");
-        return json({ ...state, free: outside === null && !isHeld, outside, outsideHolder, paths });
+        const { state, outside, outsideHolder, paths, done } = described;
+        const free = outside === null && state.held.every(({ mode }) => mode === "NL");
+        return json({ ...state, free, outside, outsideHolder, paths, done });
       }),
     "GET /v1/explain/*": ({ client, params }) =>
       askOnce(parts, client, "explained", readRest("explain", params), ({ names }) => json({ names })),

@@ -14,6 +14,7 @@ import {
 } from "../../client/protocol/limits.ts";
 import type {
   CycleParty,
+  Done,
   ExplainedHolder,
   ExplainedName,
   ExplainedWaiter,
@@ -22,6 +23,7 @@ import type {
   NameState,
   Party,
   PartyRef,
+  ValueBlock,
 } from "../../client/protocol/messages.ts";
 import type { Mode } from "../../client/protocol/modes.ts";
 import { clientText } from "../../client/protocol/text.ts";
@@ -330,12 +332,31 @@ export function wallTime(ms: number, epochMs: number): number | undefined {
   return ms === Infinity ? undefined : Math.round(epochMs + ms);
 }
 
+const RECORD = /^(?:due (\S+Z), )?done (\S+Z) by (.*)$/s;
+
+/** Reads the record of work that is due once per period ([P-102]); undefined for any other value. */
+export function doneOf(value: ValueBlock | undefined): Done | undefined {
+  const [, dueTime, time = "", by = ""] = RECORD.exec(value?.text ?? "") ?? [];
+  const [at, due] = [Date.parse(time), Date.parse(dueTime ?? time)];
+  if (!(at >= 0 && due >= 0)) return undefined;
+  return { at, by, ...(dueTime === undefined ? {} : { due }) };
+}
+
 /** What is known of the names of a store. */
 type Resources = ReadonlyMap<string, Resource>;
 
 /** Describes a name with its first `most` holders and its first `most` waiters. */
 export function nameState(all: Resources, name: string, most: number, epochMs: number): NameState {
-  const resources = resourcesOf(all, name);
+  return stateOf(resourcesOf(all, name), name, most, epochMs);
+}
+
+/** Does the same with the resources of that name. */
+export function stateOf(
+  resources: readonly Resource[],
+  name: string,
+  most: number,
+  epochMs: number,
+): NameState {
   const [held, waiting]: [Party[], Party[]] = [[], []];
   let heldCount = 0;
   // Who waits for a slot waits for each.
@@ -350,7 +371,7 @@ export function nameState(all: Resources, name: string, most: number, epochMs: n
     if (waiting.length === most) break;
     waiting.push(partyOf(place, epochMs));
   }
-  const slots = resources[0] && slotsOf(resources[0]);
+  const slots = resources.map(slotsOf).find((count) => count !== undefined);
   return { name, held, waiting, heldCount, waitingCount, ...(slots === undefined ? {} : { slots }) };
 }
 

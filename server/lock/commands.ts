@@ -274,6 +274,7 @@ export interface Described extends Command {
   readonly outsideHolder?: Party;
   /** See `NameReport`. */
   readonly paths?: readonly Party[];
+  readonly done?: Done;
 }
 
 /** Answer to an explain. */

@@ -39,14 +39,11 @@ export function named(
   return slots === undefined ? { name } : { name: withoutSlot(name), slot: slotOf(name) };
 }
 
-/** Returns what is held or waited for of a name: with slots, that is up to one resource for each. */
+/**
+ * Returns what is held or waited for of a name: with slots, that is up to one resource for each. After a
+ * restart a slot can go on beside a lock without slots.
+ */
 export function resourcesOf(resources: ReadonlyMap<string, Resource>, name: string): Resource[] {
-  const own = resources.get(name);
-  if (own && slotsOf(own) === undefined) return [own];
-  return allSlots(resources, name);
-}
-
-function allSlots(resources: ReadonlyMap<string, Resource>, name: string): Resource[] {
   return slotNames(name, SLOTS_MAX).flatMap((each) => resources.get(each) ?? []);
 }
 
@@ -57,9 +54,12 @@ export function slotsOf({ held, queue }: Resource): number | undefined {
 
 /** Lists the slots after the first that other daemons may hold. Only users of a name know their number. */
 export function slotsElsewhere(resources: ReadonlyMap<string, Resource>, name: string): string[] {
-  const used = resourcesOf(resources, name).find(({ empty }) => !empty);
-  if (!used) return [name + OTHER_SLOTS];
-  return slotNames(name, slotsOf(used) ?? 1).slice(1).filter((slot) => !resources.get(slot)?.held.first);
+  const count = resourcesOf(resources, name).map(slotsOf).find((count) => count !== undefined);
+  if (count !== undefined) {
+    return slotNames(name, count).slice(1).filter((slot) => !resources.get(slot)?.held.first);
+  }
+  // The search takes long, and a name that is held here is not free in any case.
+  return resources.get(name)?.blocks("EX") ? [] : [name + OTHER_SLOTS];
 }
 
 /**
@@ -74,7 +74,7 @@ export function refuseSlots(
   // With slots all names are of one.
   for (const name of slots === undefined ? names : names.slice(0, 1)) {
     const own = resources.get(name);
-    const used = isSlotted(name) ? allSlots(resources, name) : own ? [own] : [];
+    const used = isSlotted(name) ? resourcesOf(resources, name) : own ? [own] : [];
     const other = used.find((resource) => !resource.empty && slotsOf(resource) !== slots);
     if (other === undefined) continue;
     const theirs = slotsOf(other);

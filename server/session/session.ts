@@ -20,6 +20,7 @@ import { clientText } from "../../client/protocol/text.ts";
 import { assertNever } from "../base/assert.ts";
 import { Deadlines, type Timed, type Timers } from "../base/deadlines.ts";
 import { Shares } from "../base/shares.ts";
+import { doneOf } from "../lock/answers.ts";
 import { OWN_REQUEST } from "../lock/commands.ts";
 import { below, faultOfPaths, namesOfPaths } from "../lock/paths.ts";
 import { slotNames } from "../lock/slots.ts";
@@ -631,8 +632,6 @@ export class KeptLocks {
 /** How far the clocks of daemons may differ, in milliseconds. */
 const CLOCKS_DIFFER_MS_MAX = 600_000;
 
-const RECORD = /^(?:due (\S+Z), )?done (\S+Z) by (.*)$/s;
-
 /**
  * Formats the record of work that is due once per period, which is stored in the value block of the name.
  * People see it in this form, also with `distrilock value`.
@@ -667,13 +666,12 @@ export function refusalOfWork(
   { everyMs, wallMs, asked }: { readonly everyMs: number; readonly wallMs: number; readonly asked: number },
 ): Pick<Refused, "code" | "message" | "done"> | undefined {
   if (value === undefined || value.text === "") return undefined;
-  const [, dueTime, time = "", by = ""] = RECORD.exec(value.text) ?? [];
-  const at = Date.parse(time);
-  const due = dueTime === undefined ? undefined : Date.parse(dueTime);
-  if (Number.isNaN(at)) {
+  const done = doneOf(value);
+  if (!done) {
     const message = `Cannot tell when the work of ${name} was done: a program left another value on the name`;
     return { code: "BAD_REQUEST", message };
   }
+  const { at, due, by } = done;
   // The clocks of hosts may differ, so a record may be slightly in the future. One far in the future comes
   // from a wrong clock, and must not keep the work from being done until then.
   const isRecent = (time: number) =>
@@ -681,8 +679,8 @@ export function refusalOfWork(
   if (!isRecent(due ?? at) && !(isRecent(at) && at >= asked)) return undefined;
   return {
     code: "DONE",
-    message: `Not due: ${name} was done at ${time} by ${by}`,
-    done: { at, by, ...(due === undefined ? {} : { due }) },
+    message: `Not due: ${name} was done at ${new Date(at).toISOString()} by ${by}`,
+    done,
   };
 }
 

@@ -20,7 +20,7 @@ import type {
   NameState,
   ValueBlock,
 } from "../../client/protocol/messages.ts";
-import { nameState } from "../lock/answers.ts";
+import { stateOf } from "../lock/answers.ts";
 import type {
   Acquire,
   Break,
@@ -38,7 +38,7 @@ import type {
 import { isBelow } from "../lock/paths.ts";
 import type { ContinuedRequest } from "../lock/request.ts";
 import type { Resource } from "../lock/resource.ts";
-import { withoutSlot } from "../lock/slots.ts";
+import { resourcesOf, withoutSlot } from "../lock/slots.ts";
 
 export type { Acquire, Break, Convert, LockCommand, Release, Renew, SetValue } from "../lock/commands.ts";
 export type { Effect, EffectSink, Happening, Refused, SessionId, SessionTerms } from "../lock/commands.ts";
@@ -293,12 +293,15 @@ export function listNames(
   const firstOf = (names: readonly string[]) => [...new Set(names)].sort().slice(0, limit + 1);
   let found: string[] = [];
   let last: string | undefined;
+  // To look for the slots of every name would take longer than all else.
+  const slotted = new Set<string>();
   for (const known of [resources, left]) {
     for (const key of known.keys()) {
       const name = withoutSlot(key);
       if (last !== undefined && name > last) continue;
       const isMeant = name > after && name.startsWith(prefix) && !isBelow(name) && shows(name);
       if (isMeant && known.has(key)) found.push(name);
+      if (isMeant && key !== name) slotted.add(name);
       if (found.length < 4 * limit) continue;
       found = firstOf(found);
       last = found[limit];
@@ -309,7 +312,8 @@ export function listNames(
   let parties = 0;
   for (const [index, name] of found.entries()) {
     if (index === limit || parties >= LIST_PAGE_PARTIES_MAX) return { names, next: found[index - 1] ?? null };
-    const state = withLeft(nameState(resources, name, LIST_PARTIES_MAX, epochMs), left.get(name));
+    const own = slotted.has(name) ? resourcesOf(resources, name) : [resources.get(name) ?? []].flat();
+    const state = withLeft(stateOf(own, name, LIST_PARTIES_MAX, epochMs), left.get(name));
     parties += state.held.length + state.waiting.length;
     if (state.heldCount + state.waitingCount > 0) names.push(state);
   }

@@ -181,6 +181,11 @@ testRest("[H-12] a name is free until somebody holds it above NL", async (peer, 
   equal(await free(), false);
 });
 
+testRest("[H-12] a name of which a slot is held is not free", async (peer) => {
+  await peer.acquire({ name: "a", slots: 2 });
+  equal((await peer.ask("GET /v1/names/a")).body.free, false);
+});
+
 testRest("[H-12] what another daemon of the directory holds is not free", async (peer, daemon) => {
   await using other = await startDaemon((await peer.ask("GET /v1/status")).body.directory);
   const grant = await new RestPeer(other).acquire({ name: "a" });

@@ -668,6 +668,15 @@ Deno.test("without a terminal a command says that no daemon answers yet, unless 
   deepEqual(quiet.map(({ errors }) => errors), ["", "", ""]);
 });
 
+Deno.test("who and explain take no lock, which a request for slots would meet", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path);
+  for (const verb of ["who", "explain"]) {
+    match((await runCommand(daemon.url, [verb, "a"])).errors, /nobody holds or waits for a\n$/);
+  }
+  equal(await locksOfVisitors(daemon, 2), 0);
+});
+
 Deno.test("lock says why the file of a free name cannot be made, and does not claim to wait for a holder", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);

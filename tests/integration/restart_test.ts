@@ -747,7 +747,7 @@ for (const store of ["a directory", "etcd"]) {
     deepEqual(await Promise.all(asks.map((words) => run(...words))), [0, 0, 0, 0, 0]);
     await using who = startCommand(daemon.url, ["who", "free"]);
     await who.status;
-    ok(who.errors.endsWith("whether once has done its work cannot be read (DRAINING)\n"), who.errors);
+    equal(who.errors, "distrilock: nobody holds or waits for free\n");
     await using watch = startCommand(daemon.url, ["watch"]);
     await eventually("it watches", () => watch.errors.includes("watching"));
     await using visitor = await connectRaw(daemon, "tcp", { hello: false });

@@ -141,6 +141,7 @@ export class LocalClaims implements Claims {
   readonly #notes: WaitNotes;
   readonly #marks: GraceMarks;
   readonly #isSole: boolean;
+  readonly #isOnNfs: boolean;
   readonly #unnoted: LockFile[] = [];
   /** Files whose grace mark must be wiped. */
   readonly #marked: LockFile[] = [];
@@ -168,6 +169,7 @@ export class LocalClaims implements Claims {
   constructor(options: LocalClaimsOptions) {
     const { calls, files, ledger, clock, sole = false, turns = LOCAL_TURNS, timers = new Timers() } = options;
     this.#host = options.host;
+    this.#isOnNfs = turns === NFS_TURNS;
     this.#timers = timers;
     this.#retries = new Deadlines(timers, (file, now) => {
       this.#host?.retry(file.name, now);
@@ -690,8 +692,8 @@ export class LocalClaims implements Claims {
         return unknownOutside(name, `the file of a slot cannot be read, ${errnoText(-seen)}`);
       }
       if (seen?.mode) return seen;
-      // Slots are tried in order. So where files stay, as on NFS, the first missing one ends the search.
-      if (!seen && this.#files.areKept) break;
+      // Slots are tried in order, and on NFS no daemon removes a file: none follows a missing one.
+      if (!seen && this.#isOnNfs) break;
     }
     return NOTHING_OUTSIDE;
   }
@@ -947,6 +949,8 @@ export interface Outside {
   readonly mode: Mode | null;
   /** One of the holders, once its daemon has noted it. */
   readonly holder: Party | undefined;
+  /** Where files are read by workers: the value of the first name of a `look`. */
+  readonly value?: ValueBlock | undefined;
   /** Why they are not known. */
   readonly fault?: Fault;
 }

@@ -19,6 +19,7 @@ import { type Clock, epochMsOf, runningOf } from "../../base/clock.ts";
 import type { Task, Timers } from "../../base/deadlines.ts";
 import {
   distinct,
+  doneOf,
   explain,
   type LockTableLimits,
   nameState,
@@ -509,6 +510,7 @@ export class DirectoryStore extends LockTable implements Store {
         ...pathHolders(this.resources, name, { most: WHO_PARTIES_MAX, epochMs: this.#epochMs }),
         ...outsidePaths,
       ]);
+      const done = doneOf(own.value ?? this.knownValue(name));
       this.#emit({
         type: "described",
         session,
@@ -517,6 +519,7 @@ export class DirectoryStore extends LockTable implements Store {
         outside,
         ...(holder ? { outsideHolder: holder } : {}),
         ...(paths.length > 0 ? { paths } : {}),
+        ...(done ? { done } : {}),
       });
     });
     this.#look(name, meetings, { session, now }, answer);

@@ -148,11 +148,6 @@ export class LockFiles {
     return this.#forbidden.size;
   }
 
-  /** Whether idle files stay in the directory. */
-  get areKept(): boolean {
-    return this.#options.keepFiles;
-  }
-
   /**
    * Calls `look` with the file of a name, without creating or keeping it. Returns null when there is none,
    * and a negative error number when it cannot be opened.

@@ -35,6 +35,7 @@ import { Shares } from "../../base/shares.ts";
 import {
   Answers,
   describeWish,
+  doneOf,
   explain,
   locksToYield,
   type LockTableLimits,
@@ -1823,7 +1824,8 @@ export class EtcdStore implements Store {
       const about = { most: WHO_PARTIES_MAX, epochMs: this.#epochMs };
       const paths = pathHolders(this.#mirror.resources, name, about);
       const described = { type: "described", session, request, state, outside: null } as const;
-      return paths.length === 0 ? described : { ...described, paths };
+      const done = doneOf(this.knownValue(name));
+      return { ...described, ...(paths.length > 0 ? { paths } : {}), ...(done ? { done } : {}) };
     });
   }
 

@@ -73,7 +73,7 @@ export type Operation =
   /** End the EX locks with this token that only grace marks keep. */
   | { readonly op: "break" } & Breaking
   /** Read the locks of others. */
-  | { readonly op: "look"; readonly name: string }
+  | { readonly op: "look"; readonly name: string; readonly withValue: boolean }
   /** Write the entry of this daemon into the roster, and read those of others. */
   | { readonly op: "sign"; readonly text: string }
   /** Write changes to the journal of this daemon; `isWhole`: in place of its content. */
@@ -105,7 +105,12 @@ export type Answer =
     readonly value: ValueBlock | undefined;
     readonly provenMs: number;
   }
-  | { readonly type: "outside"; readonly mode?: Mode | null; readonly holder?: Party | undefined }
+  | {
+    readonly type: "outside";
+    readonly mode?: Mode | null;
+    readonly holder?: Party | undefined;
+    readonly value?: ValueBlock | undefined;
+  }
   /** `isOutdated`, of a `save`: see `Journals.isOutdated`. */
   | { readonly type: "refused"; readonly refusal: Fault; readonly isOutdated?: boolean }
   /** The server does not know the claim any more, or its file has lost its name. The descriptor is closed. */

@@ -122,7 +122,9 @@ export class ClaimHost {
         };
       case "look": {
         const { fault, mode, holder } = this.#claims.outside(operation.name);
-        return fault ? { type: "refused", refusal: fault } : { type: "outside", mode, holder };
+        if (fault) return { type: "refused", refusal: fault };
+        const value = operation.withValue ? this.#claims.knownValue(operation.name) : undefined;
+        return { type: "outside", mode, holder, value };
       }
       case "break":
         return { type: "broken", left: this.#break(operation, now) };

@@ -572,11 +572,11 @@ export class NfsClaims implements Arbiter {
       const claim = this.#claim(name);
       // The last known holder stands in for an answer that is late.
       if (claim.outside.mode !== null) found.set(name, claim.outside);
-      this.#send(claim, { op: "look", name }, (answer) => {
+      this.#send(claim, { op: "look", name, withValue: name === names[0] }, (answer) => {
         if (answer.type === "refused") found.set(name, { ...NOTHING_OUTSIDE, fault: answer.refusal });
         if (answer.type === "outside") {
           claim.outside = { mode: answer.mode ?? null, holder: answer.holder };
-          found.set(name, claim.outside);
+          found.set(name, { ...claim.outside, value: answer.value });
         }
         if (--open === 0) finish(undefined, now);
       }, asker);

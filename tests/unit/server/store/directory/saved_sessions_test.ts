@@ -2320,9 +2320,12 @@ onEach(
     };
     deepEqual(told(), [["EX", 2], ["EX", 2]]);
     equal(one.outside(), null, "its own slots are not outside");
+    other.grant(9, "NL", { session: "here" });
+    deepEqual(told(), [["EX", 2], ["EX", 2]], "also beside a lock in NL");
+    other.release(9, "here");
     one.kill();
     deepEqual(told(), [["EX", 2], ["EX", 2]]);
-    other.grant(4, "EX", { session: "here", terms });
+    other.grant(10, "EX", { session: "here", terms });
     deepEqual(told(), [["EX", 2], ["EX", 2]], "also beside a slot that is held here");
     const broken = { session: "s" as SessionId, request: 3, name: "x", token, slot: 2, reason: "gone" };
     other.store.break(broken, bench.nowMs);
@@ -2330,6 +2333,55 @@ onEach(
     deepEqual(told(), [[null, undefined], [null, undefined]]);
   },
 );
+
+onEach(
+  "[P-104] [P-44] a slot that goes on beside a lock without slots is shown, and can be broken",
+  (saves) => {
+    using bench = new StoreBench();
+    const one = bench.daemon(saves);
+    const terms = { names: slotNames("x", 2), slots: 2, take: 1 };
+    const take = (request: number) => one.grant(request, "EX", { session: "g", graceMs: GRACE_MS, terms });
+    const [, token] = [take(1), take(2)];
+    one.release(1, "g");
+    one.kill();
+    const next = bench.daemon(saves);
+    next.grant(1, "NL");
+    deepEqual(next.adopt("g")?.lost, []);
+    const session = "s" as SessionId;
+    next.store.who(session, 2, "x", bench.nowMs);
+    next.store.list(session, 3, { prefix: "", after: "", shows: () => true, limit: 100 });
+    next.work();
+    const [who, list] = next.effects.slice(-2).toSorted((a, b) => a.type.localeCompare(b.type));
+    ok(who?.type === "described" && list?.type === "listed");
+    for (const { held } of [who.state, ...list.names]) {
+      deepEqual(held.map(({ slot }) => slot), [
+        undefined,
+        1,
+      ]);
+    }
+    next.store.break({ session, request: 4, name: "x", token, slot: 1, reason: "gone" }, bench.nowMs);
+    next.work();
+    ok(next.effects.some(({ type }) => type === "broken"));
+  },
+);
+
+onEach("[P-40] [P-102] who tells when the work of a name was done", (saves) => {
+  using bench = new StoreBench();
+  const [one, other] = [bench.daemon(saves), bench.daemon(saves)];
+  const time = "1970-01-01T00:00:01.000Z";
+  const values = [[`done ${time} by ana`, { at: 1_000, by: "ana" }], [
+    `due Z1Z, done ${time} by ana`,
+  ]] as const;
+  for (const [index, [text, done]] of values.entries()) {
+    one.grant(index + 1, "EX");
+    one.setValue(index + 1, text);
+    one.release(index + 1);
+    other.store.who("s" as SessionId, 1, "x", bench.nowMs);
+    other.work();
+    const answer = other.effects.pop();
+    deepEqual(answer?.type === "described" && answer.done, done);
+  }
+});
 
 Deno.test("[P-104] a slot that was lost over a restart is told by its name", () => {
   using bench = new StoreBench();
