@@ -106,8 +106,8 @@ export function readHookPaths(text: string): string[] {
   const paths = tool === "apply_patch"
     ? [...String(input?.command).matchAll(PATCHED)].map(([, path]) => path)
     : [input?.file_path ?? input?.notebook_path ?? input?.path];
-  // The hook may run in another directory than the agent.
-  return paths.filter((path) => typeof path === "string")
+  // No file has NUL in its name. The hook may run in another directory than the agent.
+  return paths.filter((path) => typeof path === "string").filter((path) => !path.includes("\0"))
     .map((path) => typeof cwd === "string" && !path.startsWith("/") ? `${cwd}/${path}` : path);
 }
 

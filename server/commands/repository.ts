@@ -59,7 +59,8 @@ export function findRepository(words: Words): Repository {
 export function repositoriesOf(words: Words, path: string): Repository[] {
   const here = findRepository(words);
   const absolute = absolutePath(Deno.cwd(), path);
-  const roots = new Set(rootsAbove(withoutLinks(absolute)));
+  // A link that leads out of its repository stands for itself there.
+  const roots = new Set([absolute, dirname(absolute)].flatMap((each) => rootsAbove(withoutLinks(each))));
   if (targetIn(here, absolute)) roots.add(here.root);
   return [...roots].map((root) => {
     const isInner = root.startsWith(`${here.root}/`) && isThere(join(here.root, ".git"));
@@ -196,6 +197,13 @@ function targetOf(path: string): string | undefined {
     return Deno.lstatSync(path).isSymlink ? Deno.readLinkSync(path) : undefined;
   } catch (error) {
     if (isMissing(error)) return undefined;
+    if (!(error instanceof Deno.errors.InvalidData)) throw error;
+  }
+  // Its target is not UTF-8, so only the kernel can follow it.
+  try {
+    return Deno.realPathSync(path);
+  } catch (error) {
+    if (isMissing(error) || error instanceof Deno.errors.InvalidData) return undefined;
     throw error;
   }
 }

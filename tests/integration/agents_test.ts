@@ -249,10 +249,17 @@ Deno.test("a link stands for its target, also a missing one; for itself when it 
   const inLink = { cwd: `${repository.path}/deep`, tool_input: { file_path: "../user.ts" } };
   Deno.symlinkSync("deep/../missing.ts", `${repository.path}/dangling`);
   const above = { cwd: `${repository.path}/deep/..`, tool_input: { file_path: "user.ts" } };
-  for (const path of ["chain", "deep/../user.ts", inLink, above, "dangling"]) {
+  const latin = `d=$(printf 'd\\351') && mkdir $d && ln -s ../src/db $d/db && ln -s $d/db latin`;
+  ok(new Deno.Command("sh", { args: ["-c", latin], cwd: repository.path }).outputSync().success);
+  const command = "*** Add File: a\0\n*** Add File: src/db/b";
+  const patch = { tool_name: "apply_patch", tool_input: { command } };
+  for (const path of ["chain", "deep/../user.ts", inLink, above, "dangling", "latin/user.ts", patch]) {
     equal((await other.ask("hook", path) as unknown as { code: number }).code, 2, JSON.stringify(path));
   }
   deepEqual(await one.ask("guard", "outside"), { code: 0, text: "outside is yours\n" });
+  using elsewhere = temporaryDirectory();
+  await using far = (await Agent.start("third", elsewhere.path)).agent;
+  equal((await far.ask("hook", `${repository.path}/outside`) as unknown as { code: number }).code, 2);
 });
 
 Deno.test("a path with .. after a link is released as it was claimed, and a hook guards both readings", async () => {
