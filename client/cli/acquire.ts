@@ -275,6 +275,8 @@ function isFile(path: string): boolean {
  */
 function readKey(words: Words): Resume | undefined {
   const path = words.text("key-file");
+  // As from a variable that is not set: to find no key there would leave the lock held, without an error.
+  if (path === "") throw new UsageError("Cannot use --key-file: it is empty, want a path");
   let text = process.env.DISTRILOCK_KEY ?? "";
   if (path !== undefined) {
     try {

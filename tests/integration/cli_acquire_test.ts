@@ -67,6 +67,7 @@ for (const store of ["directory", "etcd"]) {
         const { held: [renewed] } = await client.who("deploy");
         equal(renewed?.token, holder?.token);
         ok(renewed!.expires! > holder!.expires!);
+        match((await run(url, "release --key-file=", 64)).errors, /it is empty/);
         await run(url, `release --key-file ${keyFile}`, 0);
         deepEqual((await client.who("deploy")).held, []);
         // The last step of a job runs in any case.
