@@ -332,7 +332,8 @@ export function wallTime(ms: number, epochMs: number): number | undefined {
   return ms === Infinity ? undefined : Math.round(epochMs + ms);
 }
 
-const RECORD = /^(?:due (\S+Z), )?done (\S+Z) by (.*)$/s;
+/** A holder can set any value, and people are shown `by`: it has only characters of a client's name. */
+const RECORD = /^(?:due (\S+Z), )?done (\S+Z) by ([^\p{Cc}\u202a-\u202e\u2066-\u2069]*)$/u;
 
 /** Reads the record of work that is due once per period ([P-102]); undefined for any other value. */
 export function doneOf(value: ValueBlock | undefined): Done | undefined {

@@ -2369,9 +2369,11 @@ onEach("[P-40] [P-102] who tells when the work of a name was done", (saves) => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(saves), bench.daemon(saves)];
   const time = "1970-01-01T00:00:01.000Z";
-  const values = [[`done ${time} by ana`, { at: 1_000, by: "ana" }], [
-    `due Z1Z, done ${time} by ana`,
-  ]] as const;
+  const values = [
+    [`done ${time} by ana`, { at: 1_000, by: "ana" }],
+    [`due Z1Z, done ${time} by ana`, undefined],
+    [`done ${time} by ana\n\x1b[31m`, undefined],
+  ] as const;
   for (const [index, [text, done]] of values.entries()) {
     one.grant(index + 1, "EX");
     one.setValue(index + 1, text);
