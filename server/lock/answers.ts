@@ -26,7 +26,7 @@ import type {
   ValueBlock,
 } from "../../client/protocol/messages.ts";
 import type { Mode } from "../../client/protocol/modes.ts";
-import { clientText } from "../../client/protocol/text.ts";
+import { clientText, textFault } from "../../client/protocol/text.ts";
 import { isWithinShare, type Shares } from "../base/shares.ts";
 import type { Claims } from "./claims.ts";
 import type {
@@ -332,14 +332,14 @@ export function wallTime(ms: number, epochMs: number): number | undefined {
   return ms === Infinity ? undefined : Math.round(epochMs + ms);
 }
 
-/** A holder can set any value, and people are shown `by`: it has only characters of a client's name. */
-const RECORD = /^(?:due (\S+Z), )?done (\S+Z) by ([^\p{Cc}\u202a-\u202e\u2066-\u2069]*)$/u;
+const RECORD = /^(?:due (\S+Z), )?done (\S+Z) by (.*)$/s;
 
 /** Reads the record of work that is due once per period ([P-102]); undefined for any other value. */
 export function doneOf(value: ValueBlock | undefined): Done | undefined {
   const [, dueTime, time = "", by = ""] = RECORD.exec(value?.text ?? "") ?? [];
   const [at, due] = [Date.parse(time), Date.parse(dueTime ?? time)];
-  if (!(at >= 0 && due >= 0)) return undefined;
+  // A holder can set any value, and people are shown `by`.
+  if (!(at >= 0 && due >= 0) || textFault(by, Infinity)) return undefined;
   return { at, by, ...(dueTime === undefined ? {} : { due }) };
 }
 

@@ -67,6 +67,7 @@ for (const store of ["directory", "etcd"]) {
       equal((await once()).ran, true);
       const found = await once();
       ok(!found.ran && found.done.due! <= found.done.at, "due and done just now");
+      deepEqual((await client.who("nightly")).done, found.done);
       await client.request("nightly", async (lock) => {
         const waiting = once();
         await eventually("the wait", async () => (await client.who("nightly")).waitingCount === 1);
