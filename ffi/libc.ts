@@ -23,8 +23,8 @@
  *
  * @module
  */
-import { assert } from "../server/base/assert.ts";
-import type { OutputCalls } from "../server/base/log.ts";
+import { assert } from "../server/runtime/assert.ts";
+import type { OutputCalls } from "../server/runtime/log.ts";
 import { ERRNO, errnoClass, isToRepeat } from "./errno.ts";
 import {
   type FileCalls,
@@ -444,7 +444,7 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
     return false;
   }
 
-  /** This and the next four are the `SocketCalls` of `server/transport/orphans.ts`. */
+  /** This and the next four are the `SocketCalls` of `server/net/orphans.ts`. */
   socketBytes(fd: number): number {
     const info = this.#socketOption(fd, SOL_SOCKET, SO_MEMINFO);
     return info[SK_MEMINFO_RMEM_ALLOC]! + info[SK_MEMINFO_WMEM_QUEUED]!;

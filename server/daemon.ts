@@ -25,9 +25,9 @@ import { SOFTWARE_VERSION } from "../client/protocol/version.ts";
 import type { Transport, TransportEvents } from "../client/transport/transport.ts";
 import { ERRNO } from "../ffi/errno.ts";
 import { Libc, raiseDescriptorLimit, readKernelText } from "../ffi/libc.ts";
-import { assert } from "./base/assert.ts";
-import { type Clock, epochMsOf, SYSTEM_CLOCK, TurnClock } from "./base/clock.ts";
-import { Timers } from "./base/deadlines.ts";
+import { assert } from "./runtime/assert.ts";
+import { type Clock, epochMsOf, SYSTEM_CLOCK, TurnClock } from "./runtime/clock.ts";
+import { Timers } from "./runtime/deadlines.ts";
 import {
   type DescriptorPlan,
   fitLimits,
@@ -37,20 +37,20 @@ import {
   planDescriptors,
   planLocks,
   spareConnections,
-} from "./base/limits.ts";
-import { type Log, type LogFields, Throttle, throttledLog } from "./base/log.ts";
-import { randomText } from "./base/random_text.ts";
-import { orSay, TlsFilesError } from "./base/system_error.ts";
+} from "./runtime/limits.ts";
+import { type Log, type LogFields, Throttle, throttledLog } from "./runtime/log.ts";
+import { randomText } from "./runtime/random_text.ts";
+import { orSay, TlsFilesError } from "./runtime/system_error.ts";
 import { type Config, listeningWarnings } from "./config/config.ts";
 import { isLoopback } from "./config/options.ts";
-import type { Dialects } from "./dialect/conversation.ts";
-import { LegacyConversation } from "./dialect/legacy.ts";
-import { NativeConversation } from "./dialect/native.ts";
-import { TextConversation } from "./dialect/text_lines.ts";
-import { admitDirectory } from "./doctor/directory.ts";
-import { PageGuard } from "./http/request.ts";
-import type { HttpApp, HttpParts, OperationParts } from "./http/routes.ts";
-import { type Answerer, HttpServer } from "./http/server.ts";
+import type { Dialects } from "./api/conversation.ts";
+import { LegacyConversation } from "./api/compat/original.ts";
+import { NativeConversation } from "./api/native.ts";
+import { TextConversation } from "./api/compat/godistlock.ts";
+import { admitDirectory } from "./store/doctor/directory.ts";
+import { PageGuard } from "./api/rest/request.ts";
+import type { HttpApp, HttpParts, OperationParts } from "./api/rest/routes.ts";
+import { type Answerer, HttpServer } from "./net/http.ts";
 import { type Audit, auditInLog } from "./observe/audit.ts";
 import { isHealthy, readinessChecks } from "./observe/health.ts";
 import { EventLoopLag, History } from "./observe/history.ts";
@@ -69,11 +69,11 @@ import { secretOf } from "./store/directory/saved_sessions.ts";
 import type { EtcdStoreOptions } from "./store/etcd/etcd_store.ts";
 import type { openEtcdStore } from "./store/etcd/open_store.ts";
 import type { SessionId, Store, StoreEffect } from "./store/store.ts";
-import { joinInProcess } from "./transport/in_process.ts";
-import { checkCredentials, Port, type TlsCredentials } from "./transport/port.ts";
-import { Connections, httpShare, SOCKET_BUFFER_BYTES } from "./transport/connections.ts";
-import { Orphans } from "./transport/orphans.ts";
-import { serveTcp } from "./transport/tcp.ts";
+import { joinInProcess } from "./net/in_process.ts";
+import { checkCredentials, Port, type TlsCredentials } from "./net/port.ts";
+import { Connections, httpShare, SOCKET_BUFFER_BYTES } from "./net/connections.ts";
+import { Orphans } from "./net/orphans.ts";
+import { serveTcp } from "./net/tcp.ts";
 
 /** Longest delay of the daemon's single timer, in milliseconds. */
 const TIMER_MS_MAX = 60_000;

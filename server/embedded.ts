@@ -8,9 +8,9 @@
 import type { Client } from "../client/client.ts";
 import { type ConnectOptions, connectWith } from "../client/connect.ts";
 import type { OpenTransport } from "../client/transport/transport.ts";
-import { SYSTEM_CLOCK } from "./base/clock.ts";
-import { createLog, SILENT_LOG } from "./base/log.ts";
-import { runtimeFault } from "./base/system_error.ts";
+import { SYSTEM_CLOCK } from "./runtime/clock.ts";
+import { createLog, SILENT_LOG } from "./runtime/log.ts";
+import { runtimeFault } from "./runtime/system_error.ts";
 import { readConfig } from "./config/config.ts";
 import type { Daemon } from "./daemon.ts";
 

@@ -8,7 +8,7 @@ import { type Command, EXIT_CODES } from "../client/cli/command.ts";
 import { run } from "../client/cli/main.ts";
 
 async function loadDaemonCommands(): Promise<readonly Command[]> {
-  const fault = (await import("./base/system_error.ts")).runtimeFault();
+  const fault = (await import("./runtime/system_error.ts")).runtimeFault();
   // A compiled program has no other runtime to choose: its daemon warns.
   if (fault && !Deno.build.standalone) {
     console.error(`distrilock: Cannot run: ${fault}`);
@@ -27,7 +27,7 @@ async function loadDaemonCommands(): Promise<readonly Command[]> {
 Each option is also an environment variable (DISTRILOCK_HTTP_ADDRESS for --http-address) and a key of the JSON file given by --config (httpAddress). Flags win over the environment, and the environment over the file. A TIME is a number of seconds, or has a unit: 500ms, 30s, 5m, 2h, 1d.`,
       options,
       examples: [["distrilock serve --directory /srv/locks", "the locks of one directory"]],
-      run: async (_words, args) => await (await import("./commands/serve.ts")).serve(args),
+      run: async (_words, args) => await (await import("./cli/serve.ts")).serve(args),
     },
     {
       name: "doctor",
@@ -44,7 +44,7 @@ A daemon does the same before it serves, but for the second process. All options
         ),
       ],
       examples: [["distrilock doctor --directory /srv/locks", "before locks depend on it"]],
-      run: async (_words, args) => await (await import("./commands/serve.ts")).doctor(args),
+      run: async (_words, args) => await (await import("./cli/serve.ts")).doctor(args),
     },
     {
       name: "access-key",
@@ -63,7 +63,7 @@ A RULE has rights and names, like read,acquire:invoice/* or !break:invoice/* or 
         "distrilock access-key new billing 'read,acquire:*' >>access-keys 2>billing.key",
         "for the clients of one program",
       ]],
-      run: async ({ operands }) => await (await import("./commands/access_key.ts")).accessKey(operands),
+      run: async ({ operands }) => await (await import("./cli/access_key.ts")).accessKey(operands),
     },
     ...await loadAgentCommands(),
   ];
@@ -73,13 +73,13 @@ A RULE has rights and names, like read,acquire:invoice/* or !break:invoice/* or 
  * Loads the server for agents. Its packages are fetched only then: the name of a module that is known before
  * would have them fetched at the first start of a daemon. `deno task compile` includes it by name.
  */
-async function loadAgentServer(): Promise<typeof import("./commands/mcp.ts")> {
-  return await import(new URL("./commands/mcp.ts", import.meta.url).href);
+async function loadAgentServer(): Promise<typeof import("./cli/mcp.ts")> {
+  return await import(new URL("./cli/mcp.ts", import.meta.url).href);
 }
 
 async function loadAgentCommands(): Promise<readonly Command[]> {
   const { SERVER_OPTIONS } = await import("../client/cli/commands.ts");
-  const { REPOSITORY_OPTIONS } = await import("./commands/repository.ts");
+  const { REPOSITORY_OPTIONS } = await import("./cli/repository.ts");
   const help = "claim at these daemons; without it no daemon is asked, whatever DISTRILOCK_SERVER says";
   const serverOptions = SERVER_OPTIONS.map((each) => each.name === "server" ? { ...each, help } : each);
   return [
@@ -120,7 +120,7 @@ Without --server the claims are in the repository's own .git/distrilock, and no 
           "in .git/hooks/pre-commit",
         ],
       ],
-      run: async (words) => await (await import("./commands/guard.ts")).guard(words),
+      run: async (words) => await (await import("./cli/guard.ts")).guard(words),
     },
   ];
 }
@@ -128,7 +128,7 @@ Without --server the claims are in the repository's own .git/distrilock, and no 
 const [first = "serve", second, ...rest] = Deno.args;
 if (first === "doctor" && second === "--rival") {
   // The second process of an examination by `doctor`.
-  const { playRival } = await import("./commands/doctor.ts");
+  const { playRival } = await import("./cli/doctor.ts");
   console.log(JSON.stringify(playRival(rest)));
 } else {
   const isServe = first.startsWith("-") && !["--help", "-h", "--version"].includes(first);

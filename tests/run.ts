@@ -23,7 +23,9 @@ Deno.test.afterEach(() => clearTimeout(timer));
 const isShort = Deno.args.includes("--short");
 // Tests wait for sockets and programs, so there are more jobs than processors.
 const jobs = Number(Deno.env.get("DENO_JOBS") ?? navigator.hardwareConcurrency + (isShort ? 4 : 1));
-const files = globSync("tests/**/*_test.ts", { cwd: ROOT }).filter((path) => !path.startsWith("tests/nfs/"));
+const files = globSync("tests/**/*_test.ts", { cwd: ROOT }).filter((path) =>
+  !path.startsWith("tests/e2e/nfs/")
+);
 const plain = files.filter((path) => NEEDS_NO_PROGRAM.test(path)).sort();
 const others = isShort ? [] : files.filter((path) => !plain.includes(path)).sort();
 

@@ -10,9 +10,9 @@
  */
 import { fileURLToPath } from "node:url";
 import { type Client, connect } from "../mod.ts";
-import type { Clock } from "../server/base/clock.ts";
+import type { Clock } from "../server/runtime/clock.ts";
 import { HISTORY_STEP_MS } from "../server/observe/history.ts";
-import { findChromium, openBrowser } from "../tests/runtimes/browser.ts";
+import { findChromium, openBrowser } from "../tests/e2e/runtimes/browser.ts";
 import { startDaemon, temporaryDirectory } from "../tests/support/daemon.ts";
 import { eventually } from "../tests/support/eventually.ts";
 

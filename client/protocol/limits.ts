@@ -1,6 +1,6 @@
 /**
  * Limits of the native protocol on which client and server must agree. Limits that only the server needs are
- * in `server/base/limits.ts`; the answer to a hello has those that a client needs.
+ * in `server/runtime/limits.ts`; the answer to a hello has those that a client needs.
  *
  * @module
  */

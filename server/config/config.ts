@@ -14,8 +14,13 @@ import {
   LIMIT_NAMES,
   type Limits,
   LimitsError,
-} from "../base/limits.ts";
-import { clientUrl, hostName, type ManagedCluster, otherHosts } from "../managed/managed_cluster.ts";
+} from "../runtime/limits.ts";
+import {
+  clientUrl,
+  hostName,
+  type ManagedCluster,
+  otherHosts,
+} from "../store/etcd/managed/managed_cluster.ts";
 import {
   configOptions,
   flagOf,

@@ -9,8 +9,8 @@ import { isIPv4, isIPv6 } from "node:net";
 import type { OptionSpec } from "../../client/cli/command.ts";
 import { parseDuration } from "../../client/protocol/duration.ts";
 import { TEXT_BYTES_MAX } from "../../client/protocol/limits.ts";
-import { LIMIT_NAMES, LIMIT_RULES, type Limits } from "../base/limits.ts";
-import { LOG_LEVELS, type LogLevel } from "../base/log.ts";
+import { LIMIT_NAMES, LIMIT_RULES, type Limits } from "../runtime/limits.ts";
+import { LOG_LEVELS, type LogLevel } from "../runtime/log.ts";
 import { NAME_CLASSES_MAX, type NameClassRule, parseNameClasses } from "../observe/name_classes.ts";
 
 export interface Form<T> {

@@ -27,7 +27,7 @@ import type {
 } from "../../client/protocol/messages.ts";
 import type { Mode } from "../../client/protocol/modes.ts";
 import { clientText, textFault } from "../../client/protocol/text.ts";
-import { isWithinShare, type Shares } from "../base/shares.ts";
+import { isWithinShare, type Shares } from "../runtime/shares.ts";
 import type { Claims } from "./claims.ts";
 import type {
   Acquire,

@@ -26,8 +26,8 @@
  */
 import type { ClientProfile, ValueBlock } from "../../client/protocol/messages.ts";
 import type { Mode } from "../../client/protocol/modes.ts";
-import type { Timed } from "../base/deadlines.ts";
-import type { Shares } from "../base/shares.ts";
+import type { Timed } from "../runtime/deadlines.ts";
+import type { Shares } from "../runtime/shares.ts";
 import type { Acquire, SessionId } from "./commands.ts";
 import type { Resource } from "./resource.ts";
 

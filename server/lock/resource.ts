@@ -7,7 +7,7 @@
  * @module
  */
 import { type Mode, MODES } from "../../client/protocol/modes.ts";
-import { assert } from "../base/assert.ts";
+import { assert } from "../runtime/assert.ts";
 import type { Conversion, Place } from "./request.ts";
 import { CONFLICTS, MODE_BIT } from "./mode.ts";
 import { PlaceList, WaitQueue } from "./queue.ts";

@@ -14,9 +14,9 @@ import { BREAK_LOCKS_MAX } from "../../client/protocol/limits.ts";
 import type { CancelledState, ClientProfile, LossReason, Party } from "../../client/protocol/messages.ts";
 import type { Mode } from "../../client/protocol/modes.ts";
 import { clientText } from "../../client/protocol/text.ts";
-import { assert } from "../base/assert.ts";
-import { Deadlines, STEPS_MIN, type Task, type Timers } from "../base/deadlines.ts";
-import { Shares } from "../base/shares.ts";
+import { assert } from "../runtime/assert.ts";
+import { Deadlines, STEPS_MIN, type Task, type Timers } from "../runtime/deadlines.ts";
+import { Shares } from "../runtime/shares.ts";
 import {
   Answers,
   isToYield,

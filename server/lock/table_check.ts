@@ -5,7 +5,7 @@
  *
  * @module
  */
-import { assert } from "../base/assert.ts";
+import { assert } from "../runtime/assert.ts";
 import { blockersAt, blockersOf } from "./wait_graph.ts";
 import { LockRequest, type Place, type SessionLocks, type Waiter } from "./request.ts";
 import { compatible, MODE_BIT } from "./mode.ts";

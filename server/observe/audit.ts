@@ -12,9 +12,9 @@
  */
 import { closeSync, constants, fdatasync, openSync, writeSync } from "node:fs";
 import { promisify } from "node:util";
-import type { Clock } from "../base/clock.ts";
-import { createLog, type LineWriter, type Log, type LogFields } from "../base/log.ts";
-import { orSay } from "../base/system_error.ts";
+import type { Clock } from "../runtime/clock.ts";
+import { createLog, type LineWriter, type Log, type LogFields } from "../runtime/log.ts";
+import { orSay } from "../runtime/system_error.ts";
 
 /** Takes the records to write. */
 export interface Audit {

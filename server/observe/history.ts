@@ -4,7 +4,7 @@
  *
  * @module
  */
-import type { Clock } from "../base/clock.ts";
+import type { Clock } from "../runtime/clock.ts";
 import { Distribution } from "./tallies.ts";
 
 /** Duration of one sample, in milliseconds, and number of samples: ten minutes. */

@@ -8,7 +8,7 @@
  * @module
  */
 import type { Guarantee } from "../../client/protocol/messages.ts";
-import { LIMIT_NAMES, type Limits } from "../base/limits.ts";
+import { LIMIT_NAMES, type Limits } from "../runtime/limits.ts";
 import type { Sessions } from "../session/sessions.ts";
 import { type Distribution, type LockTally, RESULTS, type StoreTally } from "./tallies.ts";
 

@@ -16,8 +16,8 @@ import type {
   LockType,
   OpenMode,
 } from "../../ffi/file_calls.ts";
-import { assert } from "../base/assert.ts";
-import type { Clock } from "../base/clock.ts";
+import { assert } from "../runtime/assert.ts";
+import type { Clock } from "../runtime/clock.ts";
 import type { ContinuedRequest } from "../lock/request.ts";
 import type { Observer } from "../session/sessions.ts";
 import type { Acquire, Convert, Effect, SessionId } from "../store/store.ts";

@@ -11,8 +11,8 @@ import { createHash, createHmac, randomBytes } from "node:crypto";
 import { ACCESS_KEY_BYTES_MAX } from "../../client/protocol/limits.ts";
 import { lockNameFault } from "../../client/protocol/names.ts";
 import { isAccessKeyText } from "../../client/protocol/text.ts";
-import type { Clock } from "../base/clock.ts";
-import type { Log } from "../base/log.ts";
+import type { Clock } from "../runtime/clock.ts";
+import type { Log } from "../runtime/log.ts";
 import { isBelow } from "../lock/paths.ts";
 import { type Access, type Gate, type Right, RIGHTS, type Unauthenticated } from "./access.ts";
 

@@ -7,8 +7,8 @@
  */
 import type { Fault } from "../../client/protocol/codes.ts";
 import type { ClientProfile, DaemonStatus, SessionState } from "../../client/protocol/messages.ts";
-import { type Clock, epochMsOf } from "../base/clock.ts";
-import type { LogFields } from "../base/log.ts";
+import { type Clock, epochMsOf } from "../runtime/clock.ts";
+import type { LogFields } from "../runtime/log.ts";
 import { type Access, type Denial, denial, WHOLE_DAEMON } from "./access.ts";
 import type { Session } from "./session.ts";
 import type { Sessions } from "./sessions.ts";

@@ -17,9 +17,9 @@ import type {
 } from "../../client/protocol/messages.ts";
 import { OPERATIONS, type Row } from "../../client/protocol/operations.ts";
 import { clientText } from "../../client/protocol/text.ts";
-import { assertNever } from "../base/assert.ts";
-import { Deadlines, type Timed, type Timers } from "../base/deadlines.ts";
-import { Shares } from "../base/shares.ts";
+import { assertNever } from "../runtime/assert.ts";
+import { Deadlines, type Timed, type Timers } from "../runtime/deadlines.ts";
+import { Shares } from "../runtime/shares.ts";
 import { doneOf } from "../lock/answers.ts";
 import { OWN_REQUEST } from "../lock/commands.ts";
 import { below, faultOfPaths, namesOfPaths } from "../lock/paths.ts";

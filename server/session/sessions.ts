@@ -34,11 +34,11 @@ import type {
   PartyRef,
   Resume,
 } from "../../client/protocol/messages.ts";
-import { assert } from "../base/assert.ts";
-import { type Clock, epochMsOf } from "../base/clock.ts";
-import { Deadlines, type Task, type Timers } from "../base/deadlines.ts";
-import type { LogFields } from "../base/log.ts";
-import { Shares } from "../base/shares.ts";
+import { assert } from "../runtime/assert.ts";
+import { type Clock, epochMsOf } from "../runtime/clock.ts";
+import { Deadlines, type Task, type Timers } from "../runtime/deadlines.ts";
+import type { LogFields } from "../runtime/log.ts";
+import { Shares } from "../runtime/shares.ts";
 import { type Granted, OWN_REQUEST } from "../lock/commands.ts";
 import { isBelow, withoutBelow } from "../lock/paths.ts";
 import type { ContinuedRequest } from "../lock/request.ts";

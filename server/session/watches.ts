@@ -24,8 +24,8 @@
  *
  * @module
  */
-import { assert } from "../base/assert.ts";
-import type { Task, Timers } from "../base/deadlines.ts";
+import { assert } from "../runtime/assert.ts";
+import type { Task, Timers } from "../runtime/deadlines.ts";
 import type { YieldWish } from "../lock/commands.ts";
 import type { Happening, Refused, SessionId, Store } from "../store/store.ts";
 import { type Access, OPEN_ACCESS } from "./access.ts";

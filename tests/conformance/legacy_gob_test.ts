@@ -1,7 +1,7 @@
 // The gob of the original distrilock (docs/dialects.md section 2): vectors that Go wrote, and connections.
 import { deepEqual, equal } from "node:assert/strict";
 import { Libc } from "../../ffi/libc.ts";
-import { GobAnswers, GobRequests } from "../../server/dialect/legacy.ts";
+import { GobAnswers, GobRequests } from "../../server/api/compat/original.ts";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";
 import { OPCODE, RawWebSocket, webSocketBytes } from "../support/raw_web_socket.ts";

@@ -1,6 +1,6 @@
 // The rules of docs/dialects.md section 2, over real WebSockets against a real daemon.
 import { deepEqual, equal } from "node:assert/strict";
-import { COMMAND, REASON, RESULT } from "../../server/dialect/legacy.ts";
+import { COMMAND, REASON, RESULT } from "../../server/api/compat/original.ts";
 import { type Place, startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 import { lockedFiles } from "../support/kernel_locks.ts";

@@ -1,7 +1,7 @@
 // The rules of docs/rest.md section 1: what holds for every request, over real sockets.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { ERROR_CODES, type ErrorCode } from "../../client/protocol/codes.ts";
-import { problemAnswer, STATUS_OF } from "../../server/http/problem.ts";
+import { problemAnswer, STATUS_OF } from "../../server/api/rest/problem.ts";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { within } from "../support/eventually.ts";
 import { type RestOptions, RestPeer } from "../support/rest_peer.ts";

@@ -4,10 +4,10 @@ import { deepEqual, equal, ok } from "node:assert/strict";
 import { Validator } from "@seriousme/openapi-schema-validator";
 import { Ajv2020 } from "ajv/dist/2020.js";
 import type { ErrorCode } from "../../client/protocol/codes.ts";
-import { ALWAYS, openApiDocument, REST_OPERATIONS, WITH_BODY } from "../../server/http/openapi.ts";
-import { SYSTEM_CLOCK } from "../../server/base/clock.ts";
-import { STATUS_OF } from "../../server/http/problem.ts";
-import { createApp, type HttpParts } from "../../server/http/routes.ts";
+import { ALWAYS, openApiDocument, REST_OPERATIONS, WITH_BODY } from "../../server/api/rest/openapi.ts";
+import { SYSTEM_CLOCK } from "../../server/runtime/clock.ts";
+import { STATUS_OF } from "../../server/api/rest/problem.ts";
+import { createApp, type HttpParts } from "../../server/api/rest/routes.ts";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import {
   type RestAnswer,

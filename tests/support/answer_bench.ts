@@ -3,7 +3,7 @@
  *
  * @module
  */
-import { Timers } from "../../server/base/deadlines.ts";
+import { Timers } from "../../server/runtime/deadlines.ts";
 import { ok } from "node:assert/strict";
 import type { Mode } from "../../client/protocol/modes.ts";
 import type { Effect, SessionId } from "../../server/store/store.ts";

@@ -8,7 +8,7 @@
  * @module
  */
 import { equal } from "node:assert/strict";
-import { openToolbox } from "../runtimes/toolbox.ts";
+import { openToolbox } from "../e2e/runtimes/toolbox.ts";
 
 const ROOT = new URL("../../", import.meta.url);
 const SITE = "https://dl.deno.land/release";

@@ -5,7 +5,7 @@
  *
  * @module
  */
-import { assert } from "../../server/base/assert.ts";
+import { assert } from "../../server/runtime/assert.ts";
 import type {
   FileCalls,
   FileStatus,

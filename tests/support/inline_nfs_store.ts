@@ -5,7 +5,7 @@
  * @module
  */
 import type { FileCalls } from "../../ffi/file_calls.ts";
-import { type Log, SILENT_LOG } from "../../server/base/log.ts";
+import { type Log, SILENT_LOG } from "../../server/runtime/log.ts";
 import {
   DirectoryStore,
   type DirectoryStoreOptions,

@@ -4,7 +4,7 @@
  *
  * @module
  */
-import { Timers } from "../../server/base/deadlines.ts";
+import { Timers } from "../../server/runtime/deadlines.ts";
 import { equal, ok } from "node:assert/strict";
 import type { ErrorCode } from "../../client/protocol/codes.ts";
 import type { CancelledState, Party, ValueBlock } from "../../client/protocol/messages.ts";

@@ -4,7 +4,7 @@
  *
  * @module
  */
-import { Timers } from "../../server/base/deadlines.ts";
+import { Timers } from "../../server/runtime/deadlines.ts";
 import { Libc } from "../../ffi/libc.ts";
 import { type Access, type Gate, OPEN_ACCESS, OPEN_GATE } from "../../server/session/access.ts";
 import { type Observer, observers, Sessions, type SessionsOptions } from "../../server/session/sessions.ts";

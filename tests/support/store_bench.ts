@@ -4,8 +4,8 @@
  *
  * @module
  */
-import { TurnClock } from "../../server/base/clock.ts";
-import { Timers } from "../../server/base/deadlines.ts";
+import { TurnClock } from "../../server/runtime/clock.ts";
+import { Timers } from "../../server/runtime/deadlines.ts";
 import { deepEqual, equal, ok } from "node:assert/strict";
 import type { FileCalls } from "../../ffi/file_calls.ts";
 import { Libc } from "../../ffi/libc.ts";
@@ -15,7 +15,7 @@ import { checkInvariants } from "../../server/lock/table_check.ts";
 import { DirectoryStore } from "../../server/store/directory/directory_store.ts";
 import { PRIVATE_DIRECTORY } from "../../server/store/directory/lock_files.ts";
 import type { Adopted } from "../../server/store/store.ts";
-import { SILENT_LOG } from "../../server/base/log.ts";
+import { SILENT_LOG } from "../../server/runtime/log.ts";
 import { FaultyFiles } from "./faulty_files.ts";
 import { type InlineCourier, openedDirect } from "./inline_courier.ts";
 import { inlineNfsStore } from "./inline_nfs_store.ts";

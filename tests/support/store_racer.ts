@@ -5,7 +5,7 @@
  *
  * @module
  */
-import { Timers } from "../../server/base/deadlines.ts";
+import { Timers } from "../../server/runtime/deadlines.ts";
 import { Libc } from "../../ffi/libc.ts";
 import type { Effect, SessionId } from "../../server/lock/commands.ts";
 import { DirectoryStore } from "../../server/store/directory/directory_store.ts";

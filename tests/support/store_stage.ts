@@ -5,8 +5,8 @@
  *
  * @module
  */
-import { Timers } from "../../server/base/deadlines.ts";
-import { type Log, SILENT_LOG } from "../../server/base/log.ts";
+import { Timers } from "../../server/runtime/deadlines.ts";
+import { type Log, SILENT_LOG } from "../../server/runtime/log.ts";
 import type { EtcdCalls } from "../../server/store/etcd/calls.ts";
 import { EtcdStore } from "../../server/store/etcd/etcd_store.ts";
 import { DirectoryStore } from "../../server/store/directory/directory_store.ts";

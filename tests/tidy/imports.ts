@@ -18,7 +18,7 @@ const UNDER_SESSION = [
   "server/session/",
   "server/store/",
   "server/lock/",
-  "server/base/",
+  "server/runtime/",
   "client/protocol/",
 ];
 
@@ -26,72 +26,54 @@ const UNDER_SESSION = [
 export const FLOORS: readonly Floor[] = [
   { place: "client/protocol/", may: ["client/protocol/"] },
   { place: "client/", may: ["client/"] },
-  { place: "ffi/", may: ["ffi/", "server/base/"] },
-  { place: "server/base/", may: ["server/base/", "client/protocol/"] },
-  { place: "server/lock/", may: ["server/lock/", "server/base/", "client/protocol/"] },
+  { place: "ffi/", may: ["ffi/", "server/runtime/"] },
+  { place: "server/runtime/", may: ["server/runtime/", "client/protocol/"] },
+  { place: "server/lock/", may: ["server/lock/", "server/runtime/", "client/protocol/"] },
   {
     // From the configuration; the cluster is looked at as the doctor does.
     place: "server/store/etcd/open_store.ts",
-    may: ["server/store/", "server/config/", "server/doctor/", "ffi/", "server/base/"],
+    may: ["server/store/", "server/config/", "ffi/", "server/runtime/"],
   },
   {
     // Checks the certificate of a member as the client checks that of a daemon.
     place: "server/store/etcd/grpc_calls.ts",
-    may: ["client/transport/deno_tls.ts", "server/store/", "server/base/"],
+    may: ["client/transport/deno_tls.ts", "server/store/", "server/runtime/"],
   },
   {
     place: "server/store/",
-    may: ["server/store/", "server/lock/", "ffi/", "server/base/", "client/protocol/"],
+    may: ["server/store/", "server/lock/", "ffi/", "server/runtime/", "client/protocol/"],
   },
   { place: "server/session/", may: UNDER_SESSION },
-  { place: "server/dialect/", may: ["server/dialect/", ...UNDER_SESSION] },
+  {
+    place: "server/api/",
+    may: ["server/api/", "server/net/", "server/web/", "server/observe/", ...UNDER_SESSION],
+  },
   // Runs in browsers; of the daemon it knows the types of its answers, in comments.
   { place: "server/web/", may: ["server/web/"] },
   {
     // The seam of the client's transports: a connection within one process is both ends.
-    place: "server/transport/in_process.ts",
-    may: ["client/transport/transport.ts", "server/transport/", "server/dialect/", ...UNDER_SESSION],
+    place: "server/net/in_process.ts",
+    may: ["client/transport/transport.ts", "server/net/", "server/api/", ...UNDER_SESSION],
   },
-  { place: "server/transport/", may: ["server/transport/", "server/dialect/", ...UNDER_SESSION] },
-  {
-    // Tells health and metrics as well as locks, gives the page, and hands upgrades to the transports.
-    place: "server/http/",
-    may: [
-      "server/http/",
-      "server/transport/",
-      "server/web/",
-      "server/observe/",
-      "server/dialect/",
-      ...UNDER_SESSION,
-    ],
-  },
+  { place: "server/net/", may: ["server/net/", "server/api/", ...UNDER_SESSION] },
   {
     // Looks on at sessions, and counts the calls that a store makes: over both, and under what shows it.
     place: "server/observe/",
     may: ["server/observe/", "ffi/", ...UNDER_SESSION],
   },
   {
-    place: "server/doctor/",
-    may: ["server/doctor/", "server/store/", "ffi/", "server/base/", "client/protocol/"],
-  },
-  // Runs a member of etcd beside the daemon; asks the others to take it in.
-  {
-    place: "server/managed/",
-    may: ["server/managed/", "server/store/etcd/", "ffi/", "server/base/", "client/protocol/"],
-  },
-  {
     place: "server/config/",
     may: [
       "server/config/",
-      "server/managed/",
+      "server/store/etcd/managed/",
       "server/observe/",
-      "server/base/",
+      "server/runtime/",
       "client/protocol/",
       "client/cli/command.ts",
     ],
   },
   { place: "server/*", may: ["server/", "client/", "ffi/"] },
-  { place: "server/commands/", may: ["server/", "client/", "ffi/"] },
+  { place: "server/cli/", may: ["server/", "client/", "ffi/"] },
   { place: "mod.ts", may: ["server/", "client/", "ffi/"] },
   // Its scenes are played as those of tests are.
   { place: "tools/pictures.ts", may: ["server/", "client/", "tests/", "mod.ts"] },
@@ -109,32 +91,32 @@ export const PACKAGES: Readonly<Record<string, readonly string[]>> = {
   "@connectrpc/connect": ["server/store/etcd/"],
   "@connectrpc/connect-node": ["server/store/etcd/"],
   // Ours: the suite of the client imports it by the name that it is installed under.
-  "@distrilock/client": ["tests/runtimes/"],
+  "@distrilock/client": ["tests/e2e/runtimes/"],
   "@redis/client": ["tests/"],
   "@seriousme/openapi-schema-validator": ["tests/"],
   "ajv": ["tests/"],
   // The one module of it that knows the JSON Schema of today.
   "ajv/dist/2020.js": ["tests/"],
   "axe-core": ["tests/"],
-  "esbuild": ["tests/runtimes/", "tools/"],
+  "esbuild": ["tests/e2e/runtimes/", "tools/"],
   "fast-check": ["tests/"],
   "kubernetes-types": [],
   "kubernetes-types/apps/v1": ["tests/"],
   "playwright-core": ["tests/"],
   "postgres": ["examples/", "tests/"],
-  "hono": ["server/http/"],
+  "hono": ["server/api/rest/"],
   // Its router alone.
-  "hono/router/reg-exp-router": ["server/http/"],
+  "hono/router/reg-exp-router": ["server/api/rest/"],
   "@opentelemetry/api": ["server/observe/tracing.ts", "tests/"],
   "yaml": ["tests/"],
-  "@modelcontextprotocol/sdk": ["server/commands/mcp.ts"],
+  "@modelcontextprotocol/sdk": ["server/cli/mcp.ts"],
   "@modelcontextprotocol/sdk/client/index.js": ["tests/"],
   "@modelcontextprotocol/sdk/client/stdio.js": ["tests/"],
-  "@modelcontextprotocol/sdk/server/mcp.js": ["server/commands/mcp.ts"],
-  "@modelcontextprotocol/sdk/server/stdio.js": ["server/commands/mcp.ts"],
-  "@modelcontextprotocol/sdk/shared/protocol.js": ["server/commands/mcp.ts"],
-  "@modelcontextprotocol/sdk/types.js": ["server/commands/mcp.ts"],
-  "zod": ["server/commands/mcp.ts"],
+  "@modelcontextprotocol/sdk/server/mcp.js": ["server/cli/mcp.ts"],
+  "@modelcontextprotocol/sdk/server/stdio.js": ["server/cli/mcp.ts"],
+  "@modelcontextprotocol/sdk/shared/protocol.js": ["server/cli/mcp.ts"],
+  "@modelcontextprotocol/sdk/types.js": ["server/cli/mcp.ts"],
+  "zod": ["server/cli/mcp.ts"],
 };
 
 /** Imports that the floors do not allow. */

@@ -44,7 +44,7 @@ Deno.test("checkPurity looks at pure files only, and at their code only", () => 
   const paths = [
     "client/protocol/a.ts",
     "server/lock/a.ts",
-    "server/dialect/a.ts",
+    "server/api/a.ts",
     "client/errors.ts",
   ];
   deepEqual(paths.filter(where), paths);
@@ -87,7 +87,7 @@ Deno.test("checkConstructs finds what the house does without, in tests too", () 
 
 Deno.test("checkConsole lets only the edges talk to people", () => {
   const found = (path: string) => checkConsole(plant({ [path]: '\nconsole.log("x");' }));
-  for (const path of ["client/lock.ts", "server/daemon.ts", "server/base/log.ts"]) {
+  for (const path of ["client/lock.ts", "server/daemon.ts", "server/runtime/log.ts"]) {
     deepEqual(found(path), [`${path}:2: console is banned, use the log, or a value for the caller`]);
   }
   for (const path of ["client/cli/inspect.ts", "server/main.ts", "tests/bench/main.ts"]) {

@@ -24,9 +24,9 @@ import {
   sameFile,
 } from "../../../ffi/file_calls.ts";
 import type { Libc } from "../../../ffi/libc.ts";
-import { assert } from "../../base/assert.ts";
-import type { Clock } from "../../base/clock.ts";
-import { Deadlines, type Task, Timers } from "../../base/deadlines.ts";
+import { assert } from "../../runtime/assert.ts";
+import type { Clock } from "../../runtime/clock.ts";
+import { Deadlines, type Task, Timers } from "../../runtime/deadlines.ts";
 import type { Admission, Candidate, Claims } from "../../lock/claims.ts";
 import type { Break, SessionId, SetValue } from "../../lock/commands.ts";
 import { compatible, covers, coversAny, MODE_BIT, union as unionOf } from "../../lock/mode.ts";

@@ -15,8 +15,8 @@ import type {
   ValueBlock,
 } from "../../../client/protocol/messages.ts";
 import { MODES } from "../../../client/protocol/modes.ts";
-import { type Clock, epochMsOf, runningOf } from "../../base/clock.ts";
-import type { Task, Timers } from "../../base/deadlines.ts";
+import { type Clock, epochMsOf, runningOf } from "../../runtime/clock.ts";
+import type { Task, Timers } from "../../runtime/deadlines.ts";
 import {
   distinct,
   doneOf,

@@ -27,7 +27,7 @@ import {
   type LockType,
   sameFile,
 } from "../../../ffi/file_calls.ts";
-import { assert } from "../../base/assert.ts";
+import { assert } from "../../runtime/assert.ts";
 import { LINE_BYTES, MARK_SLOTS, readNumber, writeLine } from "./record.ts";
 
 /** Number of tokens that a name gets at once when it has none left. */

@@ -25,8 +25,8 @@ import {
   LOCK_WRITE,
   sameFile,
 } from "../../../ffi/file_calls.ts";
-import { assert } from "../../base/assert.ts";
-import type { Timed } from "../../base/deadlines.ts";
+import { assert } from "../../runtime/assert.ts";
+import type { Timed } from "../../runtime/deadlines.ts";
 import type { FileRecord } from "./tokens.ts";
 import { covers } from "../../lock/mode.ts";
 import { FileMarks, hasMarks } from "./grace_marks.ts";

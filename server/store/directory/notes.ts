@@ -15,7 +15,7 @@ import type { Party, ValueBlock } from "../../../client/protocol/messages.ts";
 import type { Mode } from "../../../client/protocol/modes.ts";
 import { errnoText } from "../../../ffi/errno.ts";
 import type { FileCalls } from "../../../ffi/file_calls.ts";
-import type { Clock } from "../../base/clock.ts";
+import type { Clock } from "../../runtime/clock.ts";
 import { compatible, covers } from "../../lock/mode.ts";
 import type { Turns } from "./claims.ts";
 import { lockedByOthers, type LockFile } from "./lock_files.ts";

@@ -5,8 +5,8 @@
  */
 import type { FileCalls } from "../../../ffi/file_calls.ts";
 import type { Libc } from "../../../ffi/libc.ts";
-import type { Limits } from "../../base/limits.ts";
-import type { Log } from "../../base/log.ts";
+import type { Limits } from "../../runtime/limits.ts";
+import type { Log } from "../../runtime/log.ts";
 import { newRun } from "./grace_marks.ts";
 import { DirectoryStore, type DirectoryStoreOptions, type LocalStoreOptions } from "./directory_store.ts";
 import { slotsOfJournals } from "./journal.ts";

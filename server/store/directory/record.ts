@@ -16,7 +16,7 @@
  * @module
  */
 import { type Mode, MODES } from "../../../client/protocol/modes.ts";
-import { assert } from "../../base/assert.ts";
+import { assert } from "../../runtime/assert.ts";
 
 /** Length of a line, in bytes with its line end. */
 export const LINE_BYTES = 32;

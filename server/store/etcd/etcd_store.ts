@@ -28,10 +28,10 @@ import type {
   Party,
   ValueBlock,
 } from "../../../client/protocol/messages.ts";
-import { type Clock, epochMsOf } from "../../base/clock.ts";
-import { FairHeap } from "../../base/deadlines.ts";
-import type { Log } from "../../base/log.ts";
-import { Shares } from "../../base/shares.ts";
+import { type Clock, epochMsOf } from "../../runtime/clock.ts";
+import { FairHeap } from "../../runtime/deadlines.ts";
+import type { Log } from "../../runtime/log.ts";
+import { Shares } from "../../runtime/shares.ts";
 import {
   Answers,
   describeWish,

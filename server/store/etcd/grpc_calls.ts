@@ -14,7 +14,7 @@ import { type CallOptions, Code, ConnectError, createClient, type Interceptor } 
 import { createGrpcTransport, Http2SessionManager } from "@connectrpc/connect-node";
 import type { ClientHttp2Stream, Http2Session } from "node:http2";
 import { DenoTlsStream } from "../../../client/transport/deno_tls.ts";
-import { assert } from "../../base/assert.ts";
+import { assert } from "../../runtime/assert.ts";
 import {
   type Answered,
   type Branch,

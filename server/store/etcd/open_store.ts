@@ -5,14 +5,14 @@
  */
 import { X509Certificate } from "node:crypto";
 import { type Libc, readKernelText } from "../../../ffi/libc.ts";
-import { zeroMsOf } from "../../base/clock.ts";
-import type { Limits } from "../../base/limits.ts";
-import { type Log, Throttle, throttledLog } from "../../base/log.ts";
-import { randomText } from "../../base/random_text.ts";
-import { orSay, TlsFilesError } from "../../base/system_error.ts";
+import { zeroMsOf } from "../../runtime/clock.ts";
+import type { Limits } from "../../runtime/limits.ts";
+import { type Log, Throttle, throttledLog } from "../../runtime/log.ts";
+import { randomText } from "../../runtime/random_text.ts";
+import { orSay, TlsFilesError } from "../../runtime/system_error.ts";
 import type { Config } from "../../config/config.ts";
-import { examineCluster } from "../../doctor/etcd.ts";
-import { sentence } from "../../doctor/finding.ts";
+import { examineCluster } from "../doctor/etcd.ts";
+import { sentence } from "../doctor/finding.ts";
 import { EtcdStore, type EtcdStoreOptions } from "./etcd_store.ts";
 import { type ClusterOptions, GrpcCalls, type TlsTexts } from "./grpc_calls.ts";
 

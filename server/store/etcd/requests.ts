@@ -19,7 +19,7 @@
 import type { ErrorCode, Fault } from "../../../client/protocol/codes.ts";
 import type { Fenced, HeldLock, ValueBlock } from "../../../client/protocol/messages.ts";
 import type { Mode } from "../../../client/protocol/modes.ts";
-import type { Timed } from "../../base/deadlines.ts";
+import type { Timed } from "../../runtime/deadlines.ts";
 import { type LockTableLimits, refuseQueues, refuseWaits, termsOf, wallTime } from "../../lock/answers.ts";
 import type { Acquire, Command, Effect, Granted, Refused } from "../../lock/commands.ts";
 import { compatible, covers } from "../../lock/mode.ts";

@@ -22,8 +22,8 @@
  */
 import type { Fault } from "../../../client/protocol/codes.ts";
 import type { ClientProfile } from "../../../client/protocol/messages.ts";
-import type { Clock } from "../../base/clock.ts";
-import { Heap, type Timed } from "../../base/deadlines.ts";
+import type { Clock } from "../../runtime/clock.ts";
+import { Heap, type Timed } from "../../runtime/deadlines.ts";
 import type { SessionId } from "../../lock/commands.ts";
 import { overtaken, type SessionTerms } from "../store.ts";
 import { type BackgroundWork, batched, CallLimiter, type CallPriority } from "./background.ts";

@@ -18,7 +18,7 @@ import {
   readStatfs,
   UnsupportedPlatformError,
 } from "../../../ffi/libc.ts";
-import { AssertionError } from "../../../server/base/assert.ts";
+import { AssertionError } from "../../../server/runtime/assert.ts";
 import { temporaryDirectory } from "../../support/daemon.ts";
 import { Scratch } from "./scratch.ts";
 import { deepEqual, equal, match, notEqual, ok, throws } from "node:assert/strict";

@@ -9,7 +9,7 @@ import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { deepEqual, equal, ok, throws } from "node:assert/strict";
 import fc from "fast-check";
-import { AssertionError } from "../../../server/base/assert.ts";
+import { AssertionError } from "../../../server/runtime/assert.ts";
 import { Libc } from "../../../ffi/libc.ts";
 import { Scratch } from "./scratch.ts";
 

@@ -5,7 +5,7 @@
  */
 import { deepEqual, doesNotThrow, equal, match, ok, throws } from "node:assert/strict";
 import { UsageError } from "../../../client/cli/command.ts";
-import { DEFAULT_LIMITS, LIMIT_NAMES } from "../../../server/base/limits.ts";
+import { DEFAULT_LIMITS, LIMIT_NAMES } from "../../../server/runtime/limits.ts";
 import { type Config, listeningWarnings, managedCluster, readConfig } from "../../../server/config/config.ts";
 import { configOptions } from "../../../server/config/options.ts";
 

@@ -1,9 +1,9 @@
 // Which store fits a directory, and what clients on NFS are held to.
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { Libc } from "../../../ffi/libc.ts";
-import { DEFAULT_LIMITS } from "../../../server/base/limits.ts";
-import { SYSTEM_CLOCK } from "../../../server/base/clock.ts";
-import { createLog, SILENT_LOG } from "../../../server/base/log.ts";
+import { DEFAULT_LIMITS } from "../../../server/runtime/limits.ts";
+import { SYSTEM_CLOCK } from "../../../server/runtime/clock.ts";
+import { createLog, SILENT_LOG } from "../../../server/runtime/log.ts";
 import { clientLimits, lookAtNfs } from "../../../server/store/directory/open_store.ts";
 import { beliefOf } from "../../../server/store/directory/nfs/belief.ts";
 import { temporaryDirectory } from "../../support/daemon.ts";

@@ -1,7 +1,7 @@
 // docs/operations.md against the code that it tells of: every limit with its default, every event of the log.
 import { deepEqual } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
-import { LIMIT_RULES } from "../../../server/base/limits.ts";
+import { LIMIT_RULES } from "../../../server/runtime/limits.ts";
 import { configOptions } from "../../../server/config/options.ts";
 
 const ROOT = fileURLToPath(new URL("../../../", import.meta.url));

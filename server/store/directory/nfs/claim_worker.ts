@@ -5,7 +5,7 @@
  */
 /// <reference lib="deno.worker" />
 import { Libc } from "../../../../ffi/libc.ts";
-import { SYSTEM_CLOCK } from "../../../base/clock.ts";
+import { SYSTEM_CLOCK } from "../../../runtime/clock.ts";
 import { ClaimHost, notedCalls } from "./claim_host.ts";
 import type { CallNote, Errand, WorkerReply, WorkerSetup } from "./calls.ts";
 

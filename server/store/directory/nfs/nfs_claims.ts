@@ -24,10 +24,10 @@
 import type { Fault } from "../../../../client/protocol/codes.ts";
 import type { Party, ValueBlock } from "../../../../client/protocol/messages.ts";
 import type { Mode } from "../../../../client/protocol/modes.ts";
-import type { Clock } from "../../../base/clock.ts";
-import { Deadlines, Heap, type Task, type Timed, type Timers } from "../../../base/deadlines.ts";
-import type { Log } from "../../../base/log.ts";
-import { Shares } from "../../../base/shares.ts";
+import type { Clock } from "../../../runtime/clock.ts";
+import { Deadlines, Heap, type Task, type Timed, type Timers } from "../../../runtime/deadlines.ts";
+import type { Log } from "../../../runtime/log.ts";
+import { Shares } from "../../../runtime/shares.ts";
 import type { Admission, Candidate } from "../../../lock/claims.ts";
 import type { Break, SessionId, SetValue } from "../../../lock/commands.ts";
 import { compatible, covers, coversAny, MODE_BIT, union as unionOfSet } from "../../../lock/mode.ts";

@@ -1,6 +1,6 @@
 import { equal, match, throws } from "node:assert/strict";
 import { UsageError } from "../../../../client/cli/command.ts";
-import { accessKeyLine, checkAccessKeys } from "../../../../server/commands/access_key.ts";
+import { accessKeyLine, checkAccessKeys } from "../../../../server/cli/access_key.ts";
 import { accessKeyDigest } from "../../../../server/session/access_keys.ts";
 import { temporaryDirectory } from "../../../support/daemon.ts";
 

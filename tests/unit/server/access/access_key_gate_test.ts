@@ -7,7 +7,7 @@ import {
   newAccessKey,
   parseAccessKeys,
 } from "../../../../server/session/access_keys.ts";
-import { createLog } from "../../../../server/base/log.ts";
+import { createLog } from "../../../../server/runtime/log.ts";
 import { type Access, isAccess } from "../../../../server/session/access.ts";
 
 const [ALICE, BOB, WEAK] = [

@@ -1,7 +1,7 @@
 import { deepEqual, equal, match, ok, throws } from "node:assert/strict";
 import { AccessKeysFileError, openAccessKeyGate } from "../../../../server/session/access_keys.ts";
-import { SYSTEM_CLOCK } from "../../../../server/base/clock.ts";
-import { createLog } from "../../../../server/base/log.ts";
+import { SYSTEM_CLOCK } from "../../../../server/runtime/clock.ts";
+import { createLog } from "../../../../server/runtime/log.ts";
 import { isAccess } from "../../../../server/session/access.ts";
 import { temporaryDirectory } from "../../../support/daemon.ts";
 import { testAccessKey, writeAccessKeys } from "../../../support/access_keys.ts";

@@ -2,7 +2,7 @@
 // disk.
 import { deepEqual, equal, match, throws } from "node:assert/strict";
 import { AuditFile, auditInLog, type AuditSink } from "../../../../server/observe/audit.ts";
-import { createLog, type Log } from "../../../../server/base/log.ts";
+import { createLog, type Log } from "../../../../server/runtime/log.ts";
 import { Reloads } from "../../../../server/daemon.ts";
 import { temporaryDirectory } from "../../../support/daemon.ts";
 

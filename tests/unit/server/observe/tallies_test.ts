@@ -13,7 +13,7 @@ import {
 import { observers } from "../../../../server/session/sessions.ts";
 import type { Acquire, SessionId } from "../../../../server/store/store.ts";
 import { Ear, SessionBench } from "../../../support/session_bench.ts";
-import { AssertionError } from "../../../../server/base/assert.ts";
+import { AssertionError } from "../../../../server/runtime/assert.ts";
 import { EventLoopLag, LAG_INTERVAL_MS } from "../../../../server/observe/history.ts";
 import { Libc } from "../../../../ffi/libc.ts";
 import { emptyStatus, LOCK_TO_END, LOCK_UNLOCK, LOCK_WRITE } from "../../../../ffi/file_calls.ts";

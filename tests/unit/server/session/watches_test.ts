@@ -3,7 +3,7 @@
  *
  * @module
  */
-import { Timers } from "../../../../server/base/deadlines.ts";
+import { Timers } from "../../../../server/runtime/deadlines.ts";
 import fc from "fast-check";
 // Watches of sessions that come, go and are resumed. The clock is a number.
 import { deepEqual, equal, ok } from "node:assert/strict";

@@ -6,7 +6,7 @@ import {
   HEARTBEAT_TEXT,
   openingText,
   type Told,
-} from "../../../../server/http/events.ts";
+} from "../../../../server/api/rest/events.ts";
 import { Api, ApiError, ServerClock } from "../../../../server/web/api.js";
 import { Board } from "../../../../server/web/board.js";
 import { EventText, Follower } from "../../../../server/web/follower.js";

@@ -1,10 +1,10 @@
 // What an uncontended lock costs in system calls: a budget, so that nobody spends more by accident.
-import { Timers } from "../../../../../server/base/deadlines.ts";
+import { Timers } from "../../../../../server/runtime/deadlines.ts";
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { type Mode, MODES } from "../../../../../client/protocol/modes.ts";
 import { Libc } from "../../../../../ffi/libc.ts";
-import { SYSTEM_CLOCK } from "../../../../../server/base/clock.ts";
-import { DEFAULT_LIMITS } from "../../../../../server/base/limits.ts";
+import { SYSTEM_CLOCK } from "../../../../../server/runtime/clock.ts";
+import { DEFAULT_LIMITS } from "../../../../../server/runtime/limits.ts";
 import { DirectoryStore } from "../../../../../server/store/directory/directory_store.ts";
 import type { Effect, SessionId } from "../../../../../server/store/store.ts";
 import { temporaryDirectory } from "../../../../support/daemon.ts";

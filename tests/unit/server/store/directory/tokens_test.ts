@@ -9,7 +9,7 @@ import { MODE_BIT } from "../../../../../server/lock/mode.ts";
 import { type Mode, MODES } from "../../../../../client/protocol/modes.ts";
 import { ERRNO } from "../../../../../ffi/errno.ts";
 import type { FileCalls } from "../../../../../ffi/file_calls.ts";
-import { AssertionError } from "../../../../../server/base/assert.ts";
+import { AssertionError } from "../../../../../server/runtime/assert.ts";
 import { LedgerError, LIMIT_STEP, TOKENS_RESERVED } from "../../../../../server/store/directory/ledger.ts";
 import {
   LINE_BYTES,

@@ -5,7 +5,7 @@
  * @module
  */
 import { deepEqual, ok } from "node:assert/strict";
-import { SILENT_LOG } from "../../../../../server/base/log.ts";
+import { SILENT_LOG } from "../../../../../server/runtime/log.ts";
 import type { SessionId } from "../../../../../server/store/store.ts";
 import { STORE_SCENARIOS } from "../../../../conformance/store_suite.ts";
 import { eventually } from "../../../../support/eventually.ts";

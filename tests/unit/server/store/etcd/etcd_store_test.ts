@@ -10,7 +10,7 @@ import { Mirror } from "../../../../../server/store/etcd/mirror.ts";
 import type { EtcdStore } from "../../../../../server/store/etcd/etcd_store.ts";
 import type { SessionId } from "../../../../../server/store/store.ts";
 import type { Acquire } from "../../../../../server/lock/commands.ts";
-import { Heap } from "../../../../../server/base/deadlines.ts";
+import { Heap } from "../../../../../server/runtime/deadlines.ts";
 import { namesOfPaths } from "../../../../../server/lock/paths.ts";
 import { WaitQueue } from "../../../../../server/lock/queue.ts";
 import { Resource } from "../../../../../server/lock/resource.ts";

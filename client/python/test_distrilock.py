@@ -1,0 +1,1703 @@
+"""
+Tests the client against real daemons, which tests/e2e/python_test.ts starts. A line `!kill 2` on standard output
+has it kill a daemon, `!cut` and `!freeze` are about the connections of the relay. A line comes back when that
+is done.
+"""
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import contextlib
+import decimal
+import faulthandler
+import functools
+import gc
+import itertools
+import json
+import math
+import multiprocessing
+import os
+import pickle
+import queue
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+import types
+import unittest
+from typing import Any, Callable, Dict, Generator, Iterator, List, Optional, Tuple
+from unittest import mock
+
+import distrilock
+
+SERVERS = os.environ["TEST_SERVERS"].split(",")
+RELAY = os.environ["TEST_RELAY"]
+# Wants access keys, and speaks TLS.
+GUARDED = os.environ["TEST_GUARDED"]
+CA = os.environ["TEST_CA"] or None
+# Longest wait for what has to come: only a failure lasts that long.
+PATIENCE = 20.0
+
+
+def command(words: str) -> None:
+    print(f"!{words}", flush=True)
+    assert sys.stdin.readline() == "done\n"
+
+
+def until_waiting(client: distrilock.Client, name: str, count: int = 1) -> None:
+    """Returns when that many requests wait for the name."""
+    end = time.monotonic() + PATIENCE
+    while client.who(name)["waitingCount"] != count:
+        assert time.monotonic() < end, f"{count} do not wait for {name}"
+        time.sleep(0.01)
+
+
+def is_free(client: distrilock.Client, name: str, **options: Any) -> bool:
+    try:
+        with client.lock(name, wait=0, **options):
+            return True
+    except distrilock.LockBusy:
+        return False
+
+
+def refuse_a_thread(name: str) -> Any:
+    """Has the first thread of that name not start, as in a process that has too many."""
+    refusals = [RuntimeError("can't start new thread")]
+    really = threading.Thread.start
+
+    def start(thread: threading.Thread) -> None:
+        if thread.name == name and refusals:
+            raise refusals.pop()
+        really(thread)
+
+    return mock.patch("threading.Thread.start", start)
+
+
+def run(program: str, *words: str) -> Tuple[int, str]:
+    """Runs a program, and returns its exit code and what it wrote to standard error."""
+    command = [sys.executable, "-c", program, *words]
+    folder = os.path.dirname(os.path.abspath(__file__))
+    ended = subprocess.run(command, cwd=folder, stderr=subprocess.PIPE, text=True)
+    return ended.returncode, ended.stderr
+
+
+class Garbage:
+    """Calls a function when the garbage collector runs."""
+
+    def __init__(self, end: Callable[[], object]) -> None:
+        self.end, self.cycle = end, self
+
+    def __del__(self) -> None:
+        self.end()
+
+
+class ClientTest(unittest.TestCase):
+    def setUp(self) -> None:
+        self.client = distrilock.connect(SERVERS[0], name="one")
+        self.other = distrilock.connect(SERVERS[0], name="other")
+        self.addCleanup(self.client.close)
+        self.addCleanup(self.other.close)
+
+    def test_lock_is_held_in_the_block_and_free_after_it(self) -> None:
+        with self.client.lock("a", reason="rebill", labels={"job": "7"}) as lock:
+            lock.check()
+            [held] = self.other.who("a")["held"]
+            self.assertEqual((held["token"], held["reason"]), (lock.token, "rebill"))
+            self.assertEqual(held["client"]["name"], "one")
+            self.assertFalse(is_free(self.other, "a"))
+        self.assertFalse(lock.held)
+        self.assertFalse(lock.lost.is_set())
+        self.assertRaises(distrilock.LockLost, lock.check)
+        self.assertTrue(is_free(self.other, "a"))
+
+    def test_server_of_another_protocol_is_called_so(self) -> None:
+        def answer(server: socket.socket, line: bytes) -> None:
+            with contextlib.suppress(OSError):
+                while True:
+                    with server.accept()[0] as connection:
+                        connection.recv(65_536)
+                        connection.sendall(line)
+
+        for line in (b"HTTP/1.1 400 Bad Request\r\n", b"7\n", b"{}\n"):
+            with self.subTest(line), socket.create_server(("127.0.0.1", 0)) as server:
+                threading.Thread(target=answer, args=(server, line), daemon=True).start()
+                with self.assertRaisesRegex(distrilock.ServerGone, "does not speak this protocol"):
+                    distrilock.connect(f"distrilock://127.0.0.1:{server.getsockname()[1]}", connect_timeout=1)
+                server.shutdown(socket.SHUT_RDWR)
+
+    def test_callback_that_returns_its_work_undone_is_reported(self) -> None:
+        errors: queue.Queue[Any] = queue.Queue()
+        with mock.patch("threading.excepthook", errors.put):
+            with self.client.acquire("a", on_yield=lambda _: asyncio.sleep(0)):
+                self.assertRaises(distrilock.LockTimeout, self.other.acquire, "a", wait=0.1)
+                self.assertRegex(str(errors.get(timeout=PATIENCE).exc_value), "^on_yield.. wants a function")
+
+    def test_work_that_would_begin_after_the_release_is_refused(self) -> None:
+        async def later(_: object = None) -> None: ...
+
+        def steps(_: object = None) -> Iterator[None]:
+            yield
+
+        async def later_steps(_: object = None) -> Any:
+            yield
+
+        for work in (later, steps, later_steps):
+            self.assertRaises(TypeError, self.client.once, "undone", work, every=60)
+            for lock in (self.client.lock, distrilock.lock):
+                self.assertRaises(TypeError, lambda: lock("a")(work))  # type: ignore[operator]
+        blocks = (contextlib.contextmanager(steps), contextlib.asynccontextmanager(later_steps))
+        for hidden in (lambda _: later(), lambda _: steps(), lambda _: later_steps(), *blocks):
+            self.assertRaisesRegex(TypeError, "once.. wants", self.client.once, "undone", hidden, every=60)
+            decorated = self.client.lock("a")(hidden)  # type: ignore[operator]
+            self.assertRaisesRegex(TypeError, "lock.. wants", decorated, None)
+        self.assertEqual(self.client.lock("a")(abs)(-1), 1)  # type: ignore[operator]
+        self.assertTrue(self.client.once("undone", lambda _: None, every=60))
+
+    def test_slots_let_several_hold_a_name(self) -> None:
+        with self.client.lock("api", slots=3, take=2) as first, self.other.lock("api", slots=3) as other:
+            self.assertEqual((first.slot, list(first.slots), other.slot), (0, [0, 1], 2))
+            self.assertEqual(first.token, first.slots[0])
+            self.assertFalse(is_free(self.other, "api", slots=3))
+        with self.client.lock(["b", "a"], any=1) as lock:
+            self.assertEqual(lock.name, "b")
+
+    def test_two_processes_exclude_each_other_and_tokens_grow(self) -> None:
+        program = (
+            "import distrilock, os, sys\n"
+            "for _ in range(50):\n"
+            "    with distrilock.lock('count') as lock:\n"
+            "        count, token = map(int, open(sys.argv[1]).read().split())\n"
+            "        assert lock.token > token\n"
+            "        open(sys.argv[1], 'w').write(f'{count + 1} {lock.token}')\n"
+        )
+        path = os.path.join(os.environ["TEST_DIRECTORY"], "count")
+        with open(path, "w") as file:
+            file.write("0 0")
+        environment = {**os.environ, "DISTRILOCK_SERVER": SERVERS[0]}
+        folder = os.path.dirname(os.path.abspath(__file__))
+        words = [sys.executable, "-c", program, path]
+        children = [subprocess.Popen(words, env=environment, cwd=folder) for _ in range(2)]
+        self.assertEqual([child.wait() for child in children], [0, 0])
+        with open(path) as file:
+            self.assertEqual(file.read().split()[0], "100")
+
+    def test_client_without_a_name_is_known_by_its_user_and_host(self) -> None:
+        host = socket.gethostname()
+        # The server would refuse the second.
+        for user, shown in (("ann", {"name": "ann"}), ("two\nlines", {})):
+            with mock.patch.dict(os.environ, LOGNAME=user), distrilock.connect(SERVERS[0]) as client:
+                with client.lock("a"):
+                    [held] = self.other.who("a")["held"]
+            self.assertEqual(held["client"], {**shown, "host": host, "pid": os.getpid()})
+
+    def test_timeout_tells_who_blocks(self) -> None:
+        with self.client.lock(["b", "a"], reason="rebill") as lock:
+            self.assertEqual(list(lock.tokens), ["a", "b"])
+            with self.assertRaises(distrilock.LockTimeout) as caught:
+                self.other.acquire("a", wait=0.05)
+            self.assertIsInstance(caught.exception, TimeoutError)
+            self.assertEqual(caught.exception.code, "TIMEOUT")
+            self.assertEqual(caught.exception.blocked_by[0]["client"]["name"], "one")
+            copy = pickle.loads(pickle.dumps(caught.exception))  # as from a process pool
+            self.assertEqual((str(copy), copy.code), (str(caught.exception), "TIMEOUT"))
+            with self.assertRaises(distrilock.LockBusy):
+                self.other.acquire("a", wait=0)
+
+    def test_loss_by_a_break_is_told_by_event_callback_and_the_end_of_the_block(self) -> None:
+        told: List[distrilock.Lock] = []
+        called = threading.Event()
+
+        def on_lost(lock: distrilock.Lock) -> None:
+            told.append(lock)
+            called.set()
+
+        with self.assertRaises(distrilock.LockLost) as caught:
+            with self.client.lock("a", on_lost=on_lost) as lock:
+                self.other.ask("break", name="a", token=lock.token, reason="host is gone")
+                self.assertTrue(lock.lost.wait(PATIENCE))
+                self.assertTrue(called.wait(PATIENCE))
+        self.assertIn("host is gone", str(caught.exception))
+        self.assertEqual(told, [lock])
+        self.assertFalse(lock.release())
+
+    def test_exception_of_the_block_is_not_hidden_by_a_loss(self) -> None:
+        with self.assertRaises(ZeroDivisionError):
+            with self.client.lock("a") as lock:
+                self.other.ask("break", name="a", token=lock.token, reason="test")
+                lock.lost.wait(PATIENCE)
+                raise ZeroDivisionError
+        with self.assertRaises(ZeroDivisionError):
+            with self.client.lock("a"):
+                raise ZeroDivisionError
+        self.assertTrue(is_free(self.other, "a"))
+
+    def test_interrupt_cancels_the_wait_at_the_server(self) -> None:
+        holder = self.other.acquire("a")
+
+        def interrupt() -> None:
+            until_waiting(self.other, "a")
+            os.kill(os.getpid(), signal.SIGINT)
+
+        thread = threading.Thread(target=interrupt)
+        thread.start()
+        with self.assertRaises(KeyboardInterrupt):
+            with self.client.lock("a"):
+                self.fail("granted")
+        thread.join()
+        # An answer that comes after the cancel.
+        self.assertEqual(self.client.who("a")["waitingCount"], 0)
+        holder.release()
+        self.assertTrue(is_free(self.other, "a"))
+
+    def test_interrupt_at_any_line_leaves_the_client_usable_and_no_lock_behind(self) -> None:
+        # Besides Ctrl-C, what handlers of SIGALRM raise: the client catches such errors of its own.
+        for make in (KeyboardInterrupt, TimeoutError, lambda: distrilock.LockLost("of another", "NOT_HELD")):
+            with self.subTest(error=make()):
+                self.interrupt_each_line(make)
+
+    def interrupt_each_line(self, make: Callable[[], BaseException]) -> None:
+        for line in itertools.count():
+            lines, error = itertools.count(), make()
+
+            def trace(frame: types.FrameType, event: str, _: object) -> Any:
+                if frame.f_code.co_filename != distrilock.__file__:
+                    return None
+                if event == "line" and next(lines) == line:
+                    raise error  # which also ends the tracing
+                return trace
+
+            try:
+                sys.settrace(trace)
+                with self.client.lock("a"):
+                    pass
+                break
+            except type(error) as caught:
+                self.assertIs(caught, error)
+                with self.other.lock("a", wait=PATIENCE):
+                    pass
+            finally:
+                sys.settrace(None)
+        self.assertIsNone(error.__traceback__, "it was swallowed")
+        self.assertGreater(line, 0)
+
+    def test_child_of_a_signal_handler_that_interrupted_a_wait_waits_too(self) -> None:
+        holder = self.other.acquire("a")
+        children: List[int] = []
+
+        def fork(*_: object) -> None:
+            children.append(os.fork())
+            if children == [0]:
+                signal.alarm(int(PATIENCE))
+
+        def interrupt() -> None:
+            try:
+                until_waiting(self.other, "a")
+                os.kill(os.getpid(), signal.SIGUSR1)
+                until_waiting(self.other, "a", 2)
+            finally:
+                holder.release()
+
+        self.addCleanup(signal.signal, signal.SIGUSR1, signal.signal(signal.SIGUSR1, fork))
+        thread = threading.Thread(target=interrupt)
+        thread.start()
+        with self.client.lock("a"):
+            pass
+        if children == [0]:
+            os._exit(0)
+        thread.join()
+        self.assertEqual(os.waitpid(children[0], 0)[1], 0)
+
+    def test_signal_handler_may_ask_at_any_line_of_a_wait_for_a_loss(self) -> None:
+        for line in itertools.count():
+            lock = self.client.acquire("a")
+            lines = itertools.count()
+
+            def trace(frame: types.FrameType, event: str, _: object) -> Any:
+                if frame.f_code.co_name != "wait":
+                    return None
+                if event == "line" and next(lines) == line:
+                    self.other.ask("break", name="a", token=lock.token, reason="test")
+                    self.client.who("a")
+                return trace
+
+            sys.settrace(trace)
+            lock.lost.wait(0.01)
+            sys.settrace(None)
+            if lock.release():
+                break
+        self.assertGreater(line, 0)
+
+    def test_signal_handler_may_release_a_lock_and_close_the_client(self) -> None:
+        lock = self.client.acquire("a")
+        released: List[bool] = []
+
+        def handle(*_: object) -> None:
+            released.append(lock.release())
+            self.client.close()
+
+        self.addCleanup(signal.signal, signal.SIGUSR1, signal.signal(signal.SIGUSR1, handle))
+        really = json.dumps
+
+        def dumps(message: Any, **options: Any) -> str:
+            # The signal comes while a request is made.
+            if message["op"] == "who":
+                signal.raise_signal(signal.SIGUSR1)
+            return really(message, **options)
+
+        with mock.patch("json.dumps", dumps):
+            self.assertRaises(distrilock.ServerGone, self.client.who, "b")
+        self.assertEqual(released, [True])
+        self.assertTrue(is_free(self.other, "a"))
+
+    def test_garbage_collector_may_release_locks_and_close_a_client_in_the_thread_of_a_session(self) -> None:
+        def read() -> Generator[int, None, None]:
+            with self.client.lock("b"):
+                yield 1
+
+        gc.disable()
+        self.addCleanup(gc.enable)
+        lock, rows = self.client.acquire("d"), read()
+        next(rows)
+        third = distrilock.connect(SERVERS[0], grace=30)
+        third.acquire("c")
+        for end in (self.client.acquire("a").release, rows.close, third.close):
+            Garbage(end)
+        lock._session.run(gc.collect)
+        for name in "abc":
+            with self.other.lock(name, wait=PATIENCE):
+                lock.check()
+        self.assertTrue(lock.release())
+
+    def test_convert_renew_and_value(self) -> None:
+        with self.client.lock("a", mode="shared", ttl=30, max_hold=60) as lock:
+            with self.other.lock("a", mode="shared", wait=0):
+                with self.assertRaises(distrilock.LockTimeout):
+                    lock.convert("exclusive", wait=0.05)
+                self.assertEqual((lock.mode, lock.held), ("PR", True))
+            token = lock.token
+            lock.convert("exclusive")
+            self.assertEqual(lock.mode, "EX")
+            self.assertGreater(lock.token, token)
+            lock.renew(20)
+            lock.set_value("page 7")
+        with self.other.lock("a") as lock:
+            self.assertEqual(lock.values, {"a": {"text": "page 7", "valid": True}})
+
+    def test_convert_upward_reads_the_value_again(self) -> None:
+        with self.client.lock("a", mode="NL") as lock:
+            for text, values in ("new", {"a": {"text": "new", "valid": True}}), ("", {}):
+                with self.other.lock("a") as writer:
+                    writer.set_value(text)
+                for mode in "EX", "NL":
+                    lock.convert(mode)
+                    self.assertEqual(lock.values, values)
+
+    def test_holder_is_told_that_somebody_waits_and_may_release(self) -> None:
+        self.client.acquire("a", on_yield=lambda lock: lock.release())
+        with self.other.lock("a", wait=PATIENCE) as lock:
+            lock.check()
+
+    def test_new_holder_is_told_of_who_waits_already_once_it_has_the_lock(self) -> None:
+        first = self.other.acquire("a")
+        with concurrent.futures.ThreadPoolExecutor() as pool:
+            # After a wait, the grant of a lock with a max_hold is confirmed.
+            second = pool.submit(self.client.acquire, "a", max_hold=5, on_yield=lambda lock: lock.release())
+            until_waiting(self.other, "a")
+            third = pool.submit(self.other.acquire, "a", wait=PATIENCE)
+            until_waiting(self.other, "a", 2)
+            time.sleep(0.1)
+            first.release()
+            self.assertLess(second.result().token, third.result().token)
+            self.assertFalse(second.result().lost.is_set())
+
+    def test_lock_that_is_another_s_is_lost_here_although_nothing_was_heard(self) -> None:
+        with distrilock.connect(RELAY) as client:
+            for options in ({"max_hold": 1.0}, {"ttl": 1.0}):
+                lock = client.acquire("a", **options)  # type: ignore[arg-type]
+                command("freeze")
+                with self.other.lock("a"):
+                    self.assertTrue(lock.lost.is_set())
+                with self.assertRaisesRegex(distrilock.LockLost, "its ttl or max_hold is over"):
+                    lock.check()
+                command("cut")
+
+    def test_lock_is_lost_while_the_machine_sleeps(self) -> None:
+        with distrilock.connect(RELAY) as client:
+            lock = client.acquire("a", max_hold=1.0)
+            command("freeze")
+            # This clock stands still during a sleep.
+            with mock.patch("time.monotonic", return_value=time.monotonic()), self.other.lock("a"):
+                self.assertFalse(lock.held)
+            command("cut")
+
+    def test_once_runs_once(self) -> None:
+        async def later(_: distrilock.Lock) -> None: ...
+
+        self.assertRaises(TypeError, self.client.once, "nightly", later, every=3_600)
+        self.assertRaises(TypeError, self.client.once, "nightly", self.fail)
+        work = mock.Mock(side_effect=[ZeroDivisionError, None])
+        self.assertRaises(ZeroDivisionError, self.client.once, "nightly", work, every=3_600)
+        ran = [client.once("nightly", work, every=3_600) for client in (self.client, self.other)]
+        self.assertEqual((ran, work.call_count), ([True, False], 2))
+        with self.assertRaises(distrilock.LockDone) as caught:
+            self.client.acquire("nightly", every=3_600)
+        self.assertIn("one", (caught.exception.done or {})["by"])
+
+    def test_set_done_tries_again_when_the_store_does_not_answer_at_first(self) -> None:
+        faults = [distrilock.LockError("etcd does not answer", "STORE_UNAVAILABLE")]
+        with self.client.lock("weekly", every=3_600) as lock:
+            really = lock._session.send
+
+            def send(request: Any) -> Any:
+                return request.settle({}, faults.pop()) if faults else really(request)
+
+            with mock.patch.object(lock._session, "send", send):
+                lock.set_done()
+        self.assertFalse(self.other.once("weekly", self.fail, every=3_600))
+
+    def test_environment_names_server_and_access_key_as_for_the_command_line(self) -> None:
+        path = os.path.join(os.environ["TEST_DIRECTORY"], "key")
+        with open(path, "w") as file:
+            file.write(os.environ["TEST_ACCESS_KEY"] + "\n")
+        settings = {"SERVER": f"{GUARDED}, {SERVERS[0]}", "ACCESS_KEY_FILE": path, "CA_FILE": CA or ""}
+        with mock.patch.dict(os.environ, {f"DISTRILOCK_{name}": value for name, value in settings.items()}):
+            with distrilock.lock("a/1", wait=0) as lock:
+                lock.check()
+                self.assertEqual(self.client.who("a/1")["heldCount"], 0)
+
+    def test_lock_goes_on_though_the_files_of_key_and_authority_are_out_of_reach(self) -> None:
+        self.addCleanup(os.chdir, os.getcwd())
+        texts = {"ACCESS_KEY_FILE": os.environ["TEST_ACCESS_KEY"], "CA_FILE": distrilock._read(CA) if CA else ""}
+        for how in ("chdir", "removed", "closed", "pipe"):
+            os.chdir(os.environ["TEST_DIRECTORY"])
+            with self.subTest(how), contextlib.ExitStack() as stack:
+                stack.enter_context(mock.patch.dict(os.environ, DISTRILOCK_SERVER=GUARDED))
+                for name, text in texts.items():
+                    ends = os.pipe() if how == "pipe" else None
+                    with open(ends[1] if ends else name, "w") as file:
+                        file.write(text)
+                    if ends:
+                        stack.callback(os.close, ends[0])
+                    os.environ[f"DISTRILOCK_{name}"] = f"/dev/fd/{ends[0]}" if ends else name
+                client = stack.enter_context(distrilock.connect(grace=5))
+                lock = client.acquire(f"a/{how}")
+                if how == "chdir":
+                    os.chdir("/")
+                if how == "closed":
+                    for opener in ("builtins.open", "ssl.create_default_context"):
+                        stack.enter_context(mock.patch(opener, side_effect=PermissionError))
+                for name in texts if how == "removed" else ():
+                    os.remove(name)
+                client._session()._socket.shutdown(socket.SHUT_RDWR)
+                client.acquire("a/after", wait=PATIENCE)
+                lock.check()
+
+    def test_loss_names_the_error_of_the_function_for_the_access_key(self) -> None:
+        key = mock.Mock(return_value=None)
+        with distrilock.connect(SERVERS[0], access_key=key, grace=3) as client:
+            lock = client.acquire("keyless")
+            key.side_effect = RuntimeError("the vault is sealed")
+            client._session()._socket.shutdown(socket.SHUT_RDWR)
+            lock.lost.wait(PATIENCE)
+            self.assertRaisesRegex(distrilock.LockLost, "the vault is sealed", lock.check)
+
+    def test_settings_file_names_the_server_and_a_wrong_line_is_refused(self) -> None:
+        home = os.path.join(os.environ["TEST_DIRECTORY"], "home")
+        path = os.path.join(home, ".config", "distrilock", "client.env")
+        os.makedirs(os.path.dirname(path))
+
+        def write(line: str) -> None:
+            with open(path, "w") as file:
+                file.write(f"# where our locks are\n\n{line}\n")
+
+        with mock.patch.dict(os.environ, {"HOME": home, "DISTRILOCK_SERVER": ""}):
+            write(f"DISTRILOCK_SERVER={SERVERS[0]} ")
+            with distrilock.lock("a"):
+                self.assertEqual(self.client.who("a")["heldCount"], 1)
+            for wrong in (
+                "export DISTRILOCK_SERVER=s3cret", "DISTRILOCK_SERVER = s3cret", "DISTRILOCK_SERVERS=s3cret",
+                "DISTRILOCK_SERVER='s3cret'", "DISTRILOCK_SERVER=", "s3cret",
+            ):
+                write(wrong)
+                with self.subTest(wrong), self.assertRaises(ValueError) as caught:
+                    distrilock.connect(connect_timeout=0)
+                self.assertIn(f"{path}, line 3: want DISTRILOCK_SERVER=", str(caught.exception))
+                self.assertNotIn("s3cret", str(caught.exception))
+
+    def test_rights_are_refused(self) -> None:
+        away = "distrilock://127.0.0.1:1"
+        for servers in ([GUARDED], [GUARDED, away], [away, GUARDED]):
+            with self.subTest(servers), self.assertRaises(distrilock.LockDenied) as caught:
+                distrilock.connect(servers, ca_file=CA, access_key="x" * 32, connect_timeout=2)
+            self.assertEqual(caught.exception.code, "UNAUTHENTICATED")
+        key = os.environ["TEST_ACCESS_KEY"]
+        with distrilock.connect(GUARDED, ca_file=CA, access_key=lambda: key) as client:
+            with client.lock("a/1"):
+                with self.assertRaises(PermissionError) as denied:
+                    client.acquire("b/1")
+            self.assertEqual(getattr(denied.exception, "code"), "DENIED")
+
+    def test_session_is_resumed_over_cut_connections(self) -> None:
+        holder = self.other.acquire("b")
+        granted: List[int] = []
+        with distrilock.connect(RELAY, grace=30) as client:
+            with client.lock("a") as lock:
+                def wait() -> None:
+                    with client.lock("b") as second:
+                        granted.append(second.token)
+
+                thread = threading.Thread(target=wait)
+                thread.start()
+                until_waiting(self.other, "b")
+                for _ in range(3):
+                    command("cut")
+                    self.assertEqual(client.who("a")["held"][0]["token"], lock.token)
+                holder.release()
+                thread.join()
+                lock.check()
+        self.assertEqual(len(granted), 1)
+
+    def test_pause_is_made_when_a_connection_breaks_soon_after_it_was_opened(self) -> None:
+        soon = mock.patch("distrilock.RESUME_SECONDS_MAX", PATIENCE)
+        with soon, distrilock.connect(RELAY, grace=30) as client, client.lock("a"):
+            with mock.patch("distrilock._backoff", return_value=0) as backoff:
+                command("cut")
+                client.who("a")
+            backoff.assert_called()
+
+    def test_request_that_was_decided_while_the_client_was_away_is_made_again(self) -> None:
+        done: List[bool] = []
+        with distrilock.connect(RELAY, grace=30) as client:
+            thread = threading.Thread(target=lambda: done.append(client.once("away", self.fail, every=60)))
+
+            def work(_: distrilock.Lock) -> None:
+                thread.start()
+                until_waiting(self.other, "away")
+                command("freeze")
+
+            self.other.once("away", work, every=60)
+            until_waiting(self.other, "away", 0)
+            command("cut")
+            thread.join()
+        self.assertEqual(done, [False])
+
+    def test_request_that_could_undo_a_later_one_is_not_sent_again(self) -> None:
+        with distrilock.connect(RELAY, grace=300) as client:
+            with client.lock("a", ttl=300) as lock:
+                command("freeze")
+                earlier, later = lock._ask_to_renew(100), lock._ask_to_renew(200)
+                lock._session.run(lambda: command("cut"))
+                self.assertGreater(later.result()["expiresIn"], 100_000)
+                with self.assertRaisesRegex(distrilock.LockError, "a later one took its place"):
+                    earlier.result()
+
+    def test_wait_that_is_sent_again_counts_from_its_call(self) -> None:
+        with distrilock.connect(RELAY, grace=300) as client, self.other.lock("a"):
+            client.acquire("mine")
+            command("freeze")
+            cut = threading.Timer(2.5, command, ["cut"])
+            cut.start()
+            with self.assertRaises(distrilock.LockTimeout) as caught:
+                client.acquire("a", wait=3)
+            cut.join()
+            self.assertEqual(len(caught.exception.blocked_by), 1)
+
+    def test_exception_is_not_held_up_by_a_server_that_is_away_and_the_lock_is_released_later(self) -> None:
+        with distrilock.connect(RELAY, grace=300) as client:
+            with contextlib.suppress(ZeroDivisionError), client.lock("a"):
+                command("freeze")
+                raise ZeroDivisionError
+            self.assertEqual(self.other.who("a")["heldCount"], 1)
+            command("cut")
+            with self.other.lock("a", wait=PATIENCE):
+                pass
+
+    def test_wait_that_ended_before_it_reached_the_server_takes_no_name_later(self) -> None:
+        with distrilock.connect(RELAY, grace=300) as client, client.lock("a") as lock:
+            command("freeze")
+            self.assertRaises(distrilock.LockTimeout, client.acquire, "ghost", wait=0.1, at_least=60)
+            command("cut")
+            self.assertEqual(client.who("a")["held"][0]["token"], lock.token)
+            self.assertEqual(client.who("ghost")["heldCount"], 0)
+
+    def test_cut_connection_without_a_grace_loses_the_lock(self) -> None:
+        with distrilock.connect(RELAY) as client:
+            lock = client.acquire("a")
+            command("cut")
+            self.assertTrue(lock.lost.wait(PATIENCE))
+            with client.lock("a") as second:
+                self.assertGreater(second.token, lock.token)
+
+    def test_losses_are_told_although_no_thread_can_start_at_first(self) -> None:
+        told: "queue.SimpleQueue[distrilock.Lock]" = queue.SimpleQueue()
+        with distrilock.connect(RELAY) as client, refuse_a_thread("on_lost"):
+            locks = [client.acquire(name, on_lost=told.put) for name in "ab"]
+            command("cut")
+            self.assertEqual([told.get(timeout=PATIENCE) for _ in locks], locks)
+            self.assertEqual([lock.held for lock in locks], [False, False])
+
+    def test_access_key_or_thread_that_cannot_be_had_once_is_had_at_the_next_attempt(self) -> None:
+        key = mock.Mock(side_effect=KeyError("test"))
+        self.assertRaises(KeyError, distrilock.connect, SERVERS[0], access_key=key)
+        for grace in (30, None):
+            key.side_effect = None
+            key.return_value = None
+            with distrilock.connect(RELAY, grace=grace, access_key=key) as client:
+                lock = client.acquire("a")
+                errors = [KeyError("test"), distrilock.ServerGone("of another client", "SESSION_GONE")]
+                key.side_effect = itertools.chain(errors, itertools.repeat(None))
+                command("cut")
+                client.acquire("b")
+                with refuse_a_thread("distrilock-hello"):
+                    command("cut")
+                    client.acquire("c")
+                self.assertEqual(lock.held, grace is not None)
+
+    def test_access_key_that_is_refused_for_a_while_ends_no_wait(self) -> None:
+        right = os.environ["TEST_ACCESS_KEY"]
+        with distrilock.connect(GUARDED, access_key=right, ca_file=CA) as other, other.lock("a/rotated") as lock:
+            key = mock.Mock(return_value=right)
+            with distrilock.connect(GUARDED, access_key=key, ca_file=CA) as client:
+                key.side_effect = itertools.chain(["wrong", "wrong"], itertools.repeat(right))
+                client._session()._socket.shutdown(socket.SHUT_RDWR)
+                threading.Timer(1, lock.release).start()
+                client.acquire("a/rotated", wait=PATIENCE)
+                self.assertGreater(key.call_count, 3)
+
+    def test_proxy_that_answers_without_tls_for_a_while_ends_no_wait(self) -> None:
+        address = distrilock._address(GUARDED)
+        right = socket.getaddrinfo(address.hostname, address.port, 0, socket.SOCK_STREAM)
+        with socket.create_server(("127.0.0.1", 0)) as proxy:
+            def refuse() -> None:
+                for _ in range(2):
+                    connection, _address = proxy.accept()
+                    with connection:
+                        connection.recv(65_536)
+                        connection.sendall(b"HTTP/1.1 502 Bad Gateway\r\n\r\n")
+
+            thread = threading.Thread(target=refuse)
+            thread.start()
+            with distrilock.connect(GUARDED, access_key=os.environ["TEST_ACCESS_KEY"], ca_file=CA) as client:
+                wrong = socket.getaddrinfo(*proxy.getsockname(), 0, socket.SOCK_STREAM)
+                places = itertools.chain([wrong, wrong], itertools.repeat(right))
+                with mock.patch("socket.getaddrinfo", side_effect=places):
+                    client._session()._socket.shutdown(socket.SHUT_RDWR)
+                    client.acquire("a/proxied", wait=PATIENCE)
+                    thread.join()
+
+    def test_access_key_that_comes_too_late_for_one_connection_is_used_for_the_next(self) -> None:
+        calls = itertools.count()
+        is_asked_again, is_over = threading.Event(), threading.Event()
+        self.addCleanup(is_over.set)
+
+        def key() -> str:
+            number = next(calls)
+            if number == 1:
+                is_asked_again.wait()
+            elif number > 1:
+                is_asked_again.set()
+                is_over.wait()
+            return "x"
+
+        with distrilock.connect(RELAY, grace=10, connect_timeout=1, access_key=key) as client:
+            with client.lock("a") as lock:
+                command("cut")
+                client.acquire("b")
+                lock.check()
+
+    def test_attempt_to_connect_goes_on_when_the_time_of_its_caller_is_over(self) -> None:
+        key = mock.Mock(return_value=None)
+        is_over = threading.Event()
+        self.addCleanup(is_over.set)
+        with distrilock.connect(RELAY, access_key=key) as client:
+            lock = client.acquire("a")
+            key.side_effect = lambda: None if is_over.wait() else "x"
+            command("cut")
+            lock.lost.wait(PATIENCE)
+            with mock.patch("distrilock.ANSWER_SECONDS", 0):
+                self.assertRaises(distrilock.ServerGone, client.acquire, "a", wait=0)
+            is_over.set()
+            client.acquire("a", wait=0)
+        self.assertEqual(key.call_count, 2)
+
+    def test_option_that_cannot_be_sent_is_refused_and_other_locks_are_kept(self) -> None:
+        odd: Any = {"labels": {"load": float("nan")}}
+        seconds: Any = decimal.Decimal(30)
+        with self.client.lock("a") as lock:
+            self.assertRaises(ValueError, self.client.acquire, "b", **odd)
+            with self.client.lock("b", ttl=seconds, max_hold=seconds) as second:
+                second.renew(seconds)
+            lock.check()
+
+    def test_time_that_is_no_number_of_seconds_is_refused(self) -> None:
+        lock = self.client.acquire("a")
+        acquire = functools.partial(self.client.acquire, "b")
+        calls: List[Tuple[Callable[..., object], str]] = [
+            (distrilock.connect, "grace"), (distrilock.connect, "connect_timeout"), (lock.renew, "ttl"),
+            (functools.partial(lock.convert, "EX"), "wait"),
+            *((acquire, option) for option in ("wait", "ttl", "max_hold", "at_least", "every")),
+        ]
+        for (call, option), odd in itertools.product(calls, ("10s", "10", math.inf, [10], -1, True, 1e10)):
+            with self.subTest(option=option, odd=odd), self.assertRaises(ValueError) as caught:
+                call(**{option: odd})
+            self.assertEqual(str(caught.exception), f"Cannot use {option}={odd!r}: want a number of seconds")
+
+    def test_recipe_for_asyncio_serves_more_tasks_than_asyncio_has_threads(self) -> None:
+        with open("README.md", encoding="utf-8") as file:
+            [recipe] = [text for text in file.read().split("```") if "async def job" in text]
+        work = mock.AsyncMock()
+        names: Any = {**globals(), "client": self.client, "work": work}
+        exec(recipe[len("python"):], names)
+
+        async def crowd() -> None:
+            await asyncio.gather(*(names["job"]() for _ in range(40)))
+
+        with names["waits"]:
+            asyncio.run(crowd())
+        self.assertEqual(work.await_count, 40)
+
+    def test_connect_names_the_argument_that_is_wrong(self) -> None:
+        self.assertRaisesRegex(ValueError, "Cannot use servers", distrilock.connect, [])
+        keys: List[Any] = [b"key", lambda: b"key"]
+        for key in keys:
+            with self.assertRaisesRegex(TypeError, "Cannot use an access_key of type bytes"):
+                distrilock.connect(GUARDED, ca_file=CA, access_key=key)
+
+    def test_mistakes_that_would_go_unnoticed_are_refused(self) -> None:
+        misspelt: Any = {"on_loss": print}
+        self.assertRaisesRegex(TypeError, "Cannot use on_loss: want ", self.client.acquire, "a", **misspelt)
+        for callback in ("on_lost", "on_expiring", "on_yield"):
+            for odd in (asyncio.sleep, threading.Event()):
+                with self.assertRaisesRegex(TypeError, f"Cannot use {callback}=.*: want a plain function"):
+                    self.client.acquire("a", **{callback: odd})  # type: ignore[arg-type]
+        for name in (b"a", 42):
+            self.assertRaisesRegex(TypeError, "Cannot use a name of type .*: want a str", self.client.acquire, name)
+        for option in ("id", "op", "maxHold"):
+            with self.assertRaisesRegex(TypeError, f"Cannot use {option}: there is no such option"):
+                self.client.acquire("a", **{option: 1})  # type: ignore[arg-type]
+        for op in ("releaseAll", "release", "cancel", "convert", "renew"):
+            self.assertRaisesRegex(ValueError, f"Cannot ask for {op}: ", self.client.ask, op)
+        self.assertRaisesRegex(TypeError, "wants every", self.client.once, "a", print, every=None)
+        block = self.client.lock("a")
+        with block:
+            self.assertRaisesRegex(RuntimeError, r"call lock\(\) for each", block.__enter__)
+        with self.assertRaisesRegex(distrilock.LockError, "/no/such.pem"):
+            distrilock.connect("distrilocks://127.0.0.1:1", ca_file="/no/such.pem")
+
+    def test_acquired_lock_is_released_at_the_end_of_a_with_block(self) -> None:
+        with self.client.acquire("a") as lock:
+            self.assertTrue(lock.held)
+        self.assertTrue(is_free(self.client, "a"))
+        with self.assertRaises(distrilock.LockLost), self.client.acquire("a", max_hold=0.1) as lock:
+            lock.lost.wait()
+
+    def test_grace_in_milliseconds_is_more_than_the_server_gives_which_is_told(self) -> None:
+        with self.assertWarnsRegex(UserWarning, "gives a grace of 3600 seconds, not of 10000 seconds") as caught:
+            distrilock.connect(SERVERS[0], grace=10_000).close()
+        self.assertEqual(caught.filename, __file__)
+
+    def test_fork_leaves_the_session_to_the_parent(self) -> None:
+        context = multiprocessing.get_context("fork")
+        with self.client.lock("a") as lock:
+            told = context.SimpleQueue()
+            connection = getattr(lock._session, "_socket")
+
+            def child() -> None:
+                # gevent goes on to watch the number of the connection, and ends a child where it is free.
+                assert connection.fileno() >= 0
+                lost = lock.lost.is_set(), lock.release()
+                with self.client.lock("b") as own:
+                    told.put((lost, not is_free(self.client, "a"), own.held))
+                self.client.close()
+
+            process = context.Process(target=child)
+            process.start()
+            process.join(PATIENCE)
+            self.assertEqual(process.exitcode, 0)
+            self.assertEqual(told.get(), ((True, False), True, True))
+            self.assertEqual(self.other.who("a")["heldCount"], 1)
+            lock.check()
+
+    def test_child_may_use_the_number_of_the_connection_for_a_file(self) -> None:
+        context = multiprocessing.get_context("fork")
+        number = getattr(self.client.acquire("a")._session, "_socket").fileno()
+
+        def child() -> None:
+            # As a program does that closes all descriptors to become a daemon, and then opens its log.
+            os.dup2(os.open(os.devnull, os.O_WRONLY), number)
+            self.client.acquire("b")
+            gc.collect()
+            worker = context.Process(target=os.write, args=(number, b"line"))
+            worker.start()
+            worker.join()
+            assert worker.exitcode == 0
+
+        process = context.Process(target=child)
+        process.start()
+        process.join(PATIENCE)
+        self.assertEqual(process.exitcode, 0)
+
+    def test_garbage_collector_may_release_a_lock_where_the_thread_of_a_callback_begins(self) -> None:
+        gc.disable()
+        self.addCleanup(gc.enable)
+        really = getattr(threading.Thread, "_bootstrap_inner")
+
+        def begin(thread: threading.Thread) -> None:
+            if thread.name == "on_yield":
+                gc.collect()
+            really(thread)
+
+        Garbage(self.client.acquire("a").release)
+        with mock.patch("threading.Thread._bootstrap_inner", begin):
+            self.client.acquire("b", on_yield=lambda lock: lock.release())
+            self.other.acquire("b", wait=PATIENCE)
+        self.other.acquire("a", wait=0)
+
+    def test_garbage_collector_may_release_a_lock_in_a_child_while_that_is_forked(self) -> None:
+        gc.disable()
+        self.addCleanup(gc.enable)
+        Garbage(self.client.acquire("a").release)
+        really = distrilock._gone
+        with mock.patch("distrilock._gone", lambda why: gc.collect() and really(why)):
+            process = multiprocessing.get_context("fork").Process(target=int)
+            process.start()
+        process.join(PATIENCE)
+        self.assertEqual(process.exitcode, 0)
+
+    def test_close_ends_locks_waits_and_the_thread(self) -> None:
+        before = set(threading.enumerate())  # some of other tests may end meanwhile
+        refused: List[str] = []
+        client = distrilock.connect(SERVERS[0], grace=30)
+        lock = client.acquire("a")
+
+        def wait() -> None:
+            try:
+                client.acquire("a")
+            except distrilock.ServerGone as error:
+                refused.append(error.code)
+
+        thread = threading.Thread(target=wait)
+        thread.start()
+        until_waiting(self.other, "a")
+        client.close()
+        client.close()
+        thread.join()
+        self.assertEqual(refused, ["SESSION_GONE"])
+        self.assertLessEqual(set(threading.enumerate()), before)
+        self.assertTrue(lock.lost.is_set())
+        self.assertRaises(distrilock.ServerGone, client.acquire, "a")
+        self.assertTrue(is_free(self.other, "a"))
+
+    def test_threads_get_errors_of_their_own_when_their_session_ends(self) -> None:
+        errors: Dict[str, BaseException] = {}
+
+        def wait(name: str) -> None:
+            try:
+                try:
+                    raise KeyError(name)
+                except KeyError:
+                    self.client.acquire("a")
+            except distrilock.ServerGone as error:
+                errors[name] = error
+
+        self.other.acquire("a")
+        threads = [threading.Thread(target=wait, args=(name,)) for name in "bc"]
+        for thread in threads:
+            thread.start()
+        until_waiting(self.other, "a", 2)
+        self.client.close()
+        for thread in threads:
+            thread.join()
+        contexts = {name: repr(error.__context__) for name, error in errors.items()}
+        self.assertEqual(contexts, {"b": "KeyError('b')", "c": "KeyError('c')"})
+
+    def test_daemon_threads_that_wait_end_in_silence_at_the_exit(self) -> None:
+        program = (
+            "import atexit, os, sys, threading\n"
+            "atexit.register(lambda: [thread.join() for thread in threads])\n"
+            "import distrilock\n"
+            "client = distrilock.connect(sys.argv[1])\n"
+            "lock = client.acquire('a')\n"
+            "def watch():\n"
+            "    lock.lost.wait()\n"
+            "    os._exit(75)\n"
+            "calls = watch, lambda: client.acquire('a')\n"
+            "threads = [threading.Thread(target=call, daemon=True) for call in calls]\n"
+            "for thread in threads: thread.start()\n"
+        )
+        self.assertEqual(run(program, SERVERS[0]), (0, ""))
+
+
+class FakeServer:
+    """A daemon for one connection, which says of itself what a test wants, and grants everything."""
+
+    def __init__(self, hello: Dict[str, Any], port: int = 0) -> None:
+        self.hello = hello
+        self.heard: "queue.SimpleQueue[str]" = queue.SimpleQueue()
+        self.is_silent = False
+        self.refusal = "Cannot do that: test"
+        self.answers: Dict[str, Dict[str, Any]] = {}  # by operation, in place of the usual ones
+        # Called before an operation is answered. May return the code of a refusal.
+        self.before: Dict[str, Callable[[], Optional[str]]] = {}
+        self.listener = socket.create_server(("127.0.0.1", port))
+        self.url = f"distrilock://127.0.0.1:{self.listener.getsockname()[1]}"
+        self.thread = threading.Thread(target=self.serve)
+        self.thread.start()
+
+    def serve(self) -> None:
+        self.connection = connection = self.listener.accept()[0]
+        limits = {"frameBytesMax": 65_536}
+        hello = {"session": "s", "guarantee": "nfs", "limits": limits, "heartbeatMs": 0, **self.hello}
+        grant = {"name": "a", "mode": "EX", "token": 7, "guarantee": "nfs"}
+        # A client may leave before it has read an answer.
+        with contextlib.suppress(ConnectionError), self.listener, connection, connection.makefile("rb") as lines:
+            for line in lines:
+                self.request = request = json.loads(line)
+                self.heard.put(request["op"])
+                answers = {
+                    "hello": hello,
+                    "acquire": {**grant, "lock": request["id"]},
+                    "convert": {"mode": request.get("mode"), "token": 8},
+                    "renew": {"expiresIn": request.get("ttl", 2_000)},
+                    **self.answers,
+                }
+                answer = {"id": request["id"], "ok": True, **answers.get(request["op"], {})}
+                code = self.before.get(request["op"], lambda: None)()
+                if code is not None:
+                    error = {"code": code, "message": self.refusal}
+                    answer = {"id": request["id"], "ok": False, "error": error}
+                if not self.is_silent:
+                    connection.sendall(json.dumps(answer).encode() + b"\n")
+
+    def hang_up(self) -> None:
+        self.connection.shutdown(socket.SHUT_RDWR)
+        self.thread.join()
+
+    def __enter__(self) -> FakeServer:
+        return self
+
+    def __exit__(self, failure: object, *_: object) -> None:
+        if failure:  # Its client may never come.
+            with contextlib.suppress(OSError):
+                socket.create_connection(self.listener.getsockname()).close()
+        self.thread.join()
+
+
+class ClockTest(unittest.TestCase):
+    def test_version_is_that_of_the_project(self) -> None:
+        self.assertEqual(distrilock.__version__, os.environ["TEST_VERSION"])
+
+    def test_lock_is_lost_and_released_when_the_server_vouches_for_it_no_longer(self) -> None:
+        # Each answer to a ping is without `validFor` here, as that of a daemon that has lost its store.
+        with FakeServer({"validFor": 1_500}) as server, distrilock.connect(server.url) as client:
+            lock = client.acquire("a")
+            self.assertTrue(lock.lost.wait(PATIENCE))
+            while server.heard.get(timeout=PATIENCE) != "release":
+                pass
+            self.assertEqual(client.ask("status")["ok"], True)
+
+    def test_lock_is_not_held_from_when_its_release_was_asked_even_if_that_fails(self) -> None:
+        held: List[bool] = []
+        with FakeServer({}) as server, distrilock.connect(server.url) as client:
+            lock = client.acquire("a")
+
+            def refuse() -> str:
+                held.append(lock.held)
+                return "STORE_UNAVAILABLE"
+
+            server.before["release"] = refuse
+            self.assertRaises(distrilock.LockError, lock.release)
+            self.assertEqual((held, lock.held), ([False], False))
+            self.assertRaises(distrilock.LockLost, lock.check)
+            del server.before["release"]
+            self.assertTrue(lock.release())
+            heard = [server.heard.get() for _ in range(4)]
+            self.assertEqual(heard, ["hello", "acquire", "release", "release"])
+
+    def test_next_server_is_taken_when_one_does_not_reach_its_store(self) -> None:
+        with FakeServer({"storeAway": True}) as cut_off, FakeServer({}) as other:
+            with distrilock.connect([cut_off.url, other.url]) as client:
+                self.assertTrue(client.acquire("a", wait=0).held)
+            self.assertEqual([other.heard.get() for _ in range(2)], ["hello", "acquire"])
+        with FakeServer({"storeAway": True}) as only, distrilock.connect(only.url) as client:
+            self.assertTrue(client.ask("status")["ok"])
+
+    def test_wait_that_an_outage_has_ended_goes_on_while_the_store_is_away(self) -> None:
+        with FakeServer({}) as first, FakeServer({}) as second:
+            first.before["acquire"] = lambda: "DRAINING"
+            with distrilock.connect([first.url, second.url]) as client:
+                refusals = iter(["STORE_UNAVAILABLE"] * 3 + [None, "STORE_UNAVAILABLE"])
+                second.before["acquire"] = lambda: next(refusals)
+                self.assertTrue(client.acquire("a").held)
+                # What did not wait before is refused.
+                with self.assertRaises(distrilock.LockError) as refusal:
+                    client.acquire("b")
+                self.assertEqual(refusal.exception.code, "STORE_UNAVAILABLE")
+
+    def test_wait_goes_on_when_its_session_ends_while_the_store_does_not_confirm_the_grant(self) -> None:
+        def refuse_and_end() -> str:
+            first.connection.shutdown(socket.SHUT_RD)
+            return "STORE_UNAVAILABLE"
+
+        with FakeServer({}) as first, FakeServer({}) as second:
+            first.before.update(acquire=lambda: time.sleep(0.2), renew=refuse_and_end)
+            with distrilock.connect([first.url, second.url]) as client:
+                self.assertTrue(client.acquire("a", max_hold=10).held)
+
+    def test_grant_that_the_store_loses_before_it_is_confirmed_is_an_outage_and_no_loss(self) -> None:
+        def lose() -> str:
+            push = {"push": "lost", "lock": server.request["lock"], "name": "a", "reason": "store"}
+            server.connection.sendall(json.dumps(push).encode() + b"\n")
+            return "NOT_HELD"
+
+        with FakeServer({}) as server, distrilock.connect(server.url) as client:
+            server.before.update(acquire=lambda: time.sleep(0.2), renew=lose)
+            with self.assertRaises(distrilock.LockError) as refusal:
+                client.acquire("a", max_hold=10)
+            self.assertEqual(refusal.exception.code, "STORE_UNAVAILABLE")
+
+    def test_error_of_a_signal_handler_is_not_taken_for_the_answer(self) -> None:
+        calls: List[Tuple[str, Callable[[distrilock.Client], object]]] = [
+            ("acquire", lambda client: client.once("a", id, every=60, wait=PATIENCE)),
+            ("set", lambda client: client.acquire("a", every=60).set_done()),
+            ("release", lambda client: client.acquire("a").release()),
+            ("bye", lambda client: client.close()),
+        ]
+        codes = ("NOT_HELD", "BUSY", "DONE", "DRAINING", "STORE_UNAVAILABLE", "SESSION_GONE")
+
+        def handle(*_: object) -> None:
+            if pending:
+                raise pending.pop()
+
+        def interrupt() -> None:
+            # Again: a signal that comes just before a wait begins does not end it.
+            mine = pending
+            while mine:
+                signal.pthread_kill(main, signal.SIGUSR1)
+                time.sleep(0.01)
+
+        main = threading.get_ident()
+        self.addCleanup(signal.signal, signal.SIGUSR1, signal.signal(signal.SIGUSR1, handle))
+        for (op, call), code in itertools.product(calls, codes):
+            error = distrilock._CLASSES.get(code, distrilock.LockError)("of another lock", code)
+            pending = [error]
+            with self.subTest(op=op, code=code), FakeServer({}) as server:
+                server.before[op] = interrupt
+                with distrilock.connect(server.url) as client, self.assertRaises(type(error)) as caught:
+                    call(client)
+                self.assertIs(caught.exception, error)
+
+    def test_conversion_that_is_done_after_its_time_changes_mode_and_token(self) -> None:
+        is_over = threading.Event()
+        with FakeServer({}) as server, distrilock.connect(server.url) as client:
+            lock = client.acquire("a", mode="EX")
+            server.before["convert"] = lambda: None if is_over.wait(PATIENCE) else "INTERNAL"
+            with mock.patch("distrilock.ANSWER_SECONDS", 0):
+                self.assertRaises(distrilock.LockTimeout, lock.convert, "PW", 0)
+            self.assertEqual((lock.mode, lock.token), ("EX", 7))
+            is_over.set()
+            client.ask("status")  # is answered after it
+            self.assertEqual((lock.mode, lock.token), ("PW", 8))
+
+    def test_lock_is_renewed_as_before_when_another_ttl_is_refused(self) -> None:
+        with FakeServer({}) as server, distrilock.connect(server.url) as client:
+            lock = client.acquire("a", ttl=4)
+            server.before["renew"] = lambda: "STORE_UNAVAILABLE"
+            with self.assertRaises(distrilock.LockError):
+                lock.renew(60)
+            del server.before["renew"]
+            heard = [server.heard.get(timeout=PATIENCE) for _ in range(4)]
+            self.assertEqual(heard, ["hello", "acquire", "renew", "renew"])
+            lock.check()
+            self.assertTrue(lock.release())
+
+    def test_lock_is_renewed_by_a_shorter_ttl_that_the_store_did_not_answer(self) -> None:
+        with FakeServer({}) as server, distrilock.connect(server.url) as client:
+            lock = client.acquire("a", ttl=3_600)
+            for code, ttl in (("BAD_REQUEST", 0.000_1), ("STORE_UNAVAILABLE", 2)):
+                server.before["renew"] = lambda: code
+                with self.assertRaisesRegex(distrilock.LockError, "Cannot do that"):
+                    lock.renew(ttl)
+                lock.check()
+            del server.before["renew"]
+            heard = [server.heard.get(timeout=PATIENCE) for _ in range(6)]
+            self.assertEqual(heard, ["hello", "acquire", "renew", "renew", "renew", "renew"])
+            self.assertTrue(lock.release())
+
+    def test_lock_without_an_end_is_kept_after_its_first_ttl_was_refused(self) -> None:
+        now, delays = distrilock._now(), [0]
+        with mock.patch.object(distrilock, "_now", lambda: now + sum(delays)):
+            with FakeServer({}) as server, distrilock.connect(server.url) as client:
+                lock = client.acquire("a")
+                refusals = iter(["STORE_UNAVAILABLE"])
+                server.before["renew"], server.answers["renew"] = lambda: next(refusals, None), {}
+                self.assertRaises(distrilock.LockError, lock.renew, 15)
+                for _ in range(3):
+                    delays.append(10)
+                    lock.renew()
+
+    def test_shorter_ttl_counts_when_it_is_refused_behind_a_longer_one(self) -> None:
+        now, delays = distrilock._now(), [0]
+        with mock.patch.object(distrilock, "_now", lambda: now + sum(delays)):
+            with FakeServer({}) as server, distrilock.connect(server.url) as client:
+                lock = client.acquire("a", ttl=60)
+                sent, refusals = threading.Event(), iter([None, "STORE_UNAVAILABLE"])
+                server.before["renew"] = lambda: next(refusals, None) if sent.wait(PATIENCE) else "INTERNAL"
+                lock._ask_to_renew(120)
+                shorter = lock._ask_to_renew(15)
+                sent.set()
+                self.assertRaises(distrilock.LockError, shorter.result)
+                server.answers["renew"] = {"expiresIn": 120_000}
+                lock.renew()
+                delays.append(15)
+                self.assertFalse(lock.held)
+
+    def test_late_grant_is_renewed_again_when_the_store_does_not_answer_at_first(self) -> None:
+        with FakeServer({}) as server, distrilock.connect(server.url) as client:
+            refusals = iter(["STORE_UNAVAILABLE"])
+            server.before = {"acquire": lambda: time.sleep(0.4), "renew": lambda: next(refusals, None)}
+            self.assertTrue(client.acquire("a", max_hold=30).release())
+            heard = [server.heard.get(timeout=PATIENCE) for _ in range(5)]
+            self.assertEqual(heard, ["hello", "acquire", "renew", "renew", "release"])
+
+    def test_wait_ends_in_time_when_its_late_grant_is_not_confirmed(self) -> None:
+        is_over = threading.Event()
+        with FakeServer({}) as server, distrilock.connect(server.url) as client:
+            server.before["acquire"] = lambda: time.sleep(0.4)
+            server.before["renew"] = lambda: None if is_over.wait(PATIENCE) else "INTERNAL"
+            self.assertRaises(distrilock.LockTimeout, client.acquire, "a", wait=0.5, max_hold=30)
+            is_over.set()
+            heard = [server.heard.get(timeout=PATIENCE) for _ in range(4)]
+            self.assertEqual(heard, ["hello", "acquire", "renew", "cancel"])
+
+    def test_lock_has_one_renewal_under_way_at_a_time(self) -> None:
+        with FakeServer({}) as server, distrilock.connect(server.url) as client:
+            lock = client.acquire("a", ttl=1.5)
+            server.is_silent = True
+            self.assertTrue(lock.lost.wait(PATIENCE))
+            server.is_silent = False
+            heard = [server.heard.get(timeout=PATIENCE) for _ in range(4)]
+            self.assertEqual(heard, ["hello", "acquire", "renew", "release"])
+
+    def test_slow_renewal_is_not_taken_from_max_hold(self) -> None:
+        now, delays = distrilock._now(), [0]
+        with mock.patch.object(distrilock, "_now", lambda: now + sum(delays)):
+            with FakeServer({}) as server, distrilock.connect(server.url) as client:
+                lock = client.acquire("a", max_hold=600)
+                # Its answer says that 2 s are left.
+                server.before["renew"] = lambda: delays.append(500)
+                lock.renew()
+                lock.check()
+
+    def test_time_to_stop_does_not_shrink_as_max_hold_runs_out(self) -> None:
+        now, delays = distrilock._now(), [0.0]
+        with mock.patch.object(distrilock, "_now", lambda: now + sum(delays)):
+            with FakeServer({}) as server, distrilock.connect(server.url) as client:
+                lock = client.acquire("a", ttl=30, max_hold=600)
+                # Its answer says that 2 s are left, of which a ttl of 30 s leaves 0.9 s to stop.
+                lock.renew()
+                lock.check()
+                delays.append(1.1)
+                self.assertFalse(lock.held)
+
+    def test_wait_is_not_taken_from_max_hold(self) -> None:
+        with FakeServer({}) as server, distrilock.connect(server.url) as client:
+            server.before["acquire"] = lambda: time.sleep(0.4)
+            self.assertTrue(client.acquire("a", max_hold=30).release())
+            heard = [server.heard.get(timeout=PATIENCE) for _ in range(3)]
+            self.assertEqual(heard, ["hello", "acquire", "renew"])
+
+    def test_what_is_asked_of_a_lock_whose_connection_ends_says_that_it_is_lost(self) -> None:
+        asks: List[Tuple[str, Callable[[distrilock.Lock], None]]] = [
+            ("convert", lambda lock: lock.convert("PR")), ("renew", lambda lock: lock.renew()),
+            ("set", lambda lock: lock.set_value("x")), ("set", lambda lock: lock.set_done()),
+        ]
+        for op, ask in asks:
+            with self.subTest(op), FakeServer({}) as server, distrilock.connect(server.url) as client:
+                lock = client.acquire("a")
+                server.is_silent = True
+                server.before[op] = lambda: server.connection.shutdown(socket.SHUT_RDWR)
+                with self.assertRaises(distrilock.LockLost):
+                    ask(lock)
+
+    def test_holders_know_of_a_close_before_the_server_does(self) -> None:
+        held: List[bool] = []
+        with FakeServer({}) as server, distrilock.connect(server.url) as client:
+            lock = client.acquire("a")
+            server.before["bye"] = lambda: held.append(lock.held)
+        self.assertEqual(held, [False])
+
+    def test_server_that_vouches_for_less_is_asked_again_sooner(self) -> None:
+        with FakeServer({"validFor": 3_600_000}) as server, distrilock.connect(server.url) as client:
+            server.answers["ping"] = {"validFor": 300}
+            [session] = client._sessions
+            session.ping()
+            self.assertEqual([server.heard.get(timeout=PATIENCE) for _ in range(3)], ["hello", "ping", "ping"])
+
+    def test_lock_is_renewed_by_the_thread(self) -> None:
+        with FakeServer({}) as server, distrilock.connect(server.url) as client:
+            with client.lock("a", ttl=2):
+                heard = [server.heard.get(timeout=PATIENCE) for _ in range(5)]
+            self.assertEqual(heard, ["hello", "acquire", "renew", "renew", "renew"])
+
+    def test_lock_is_lost_when_the_server_says_that_less_time_is_left_than_expected(self) -> None:
+        with FakeServer({}) as server, distrilock.connect(server.url) as client:
+            lock = client.acquire("a", max_hold=600)
+            lock.renew()
+            self.assertTrue(lock.lost.wait(PATIENCE))
+
+    def test_lock_is_lost_when_the_server_is_silent(self) -> None:
+        with FakeServer({"heartbeatMs": 500}) as server, distrilock.connect(server.url) as client:
+            lock = client.acquire("a")
+            server.is_silent = True
+            self.assertTrue(lock.lost.wait(PATIENCE))
+            self.assertRaises(distrilock.LockLost, lock.check)
+
+    def test_holder_has_time_to_stop_before_its_lost_lock_is_given_back(self) -> None:
+        with FakeServer({}) as server, mock.patch("distrilock.STOP_SECONDS", 600):
+            with distrilock.connect(server.url) as client:
+                self.assertTrue(client.acquire("a", max_hold=0.1).lost.wait(PATIENCE))
+                client.ask("status")
+            heard = list(iter(lambda: server.heard.get(timeout=PATIENCE), "bye"))
+            # After a slow grant the client asks by one renewal how much time is left.
+            self.assertIn(heard, (["hello", "acquire", "status"], ["hello", "acquire", "renew", "status"]))
+
+    def test_lock_that_was_granted_while_the_program_stood_still_is_asked_for_again(self) -> None:
+        really, asleep = distrilock._now, [0.0]
+        hello = {"grace": 2_000, "secret": "x"}
+        with FakeServer(hello) as one, FakeServer(hello) as two:
+            one.before["acquire"] = lambda: asleep.__setitem__(0, 5.0)
+            with mock.patch("distrilock._now", lambda: really() + asleep[0]):
+                with distrilock.connect([one.url, two.url]) as client:
+                    self.assertTrue(client.acquire("a").held)
+
+    def test_try_or_short_wait_gets_its_answer_though_the_program_stood_still(self) -> None:
+        really, asleep = distrilock._now, [0.0]
+        hello = {"grace": 2_000, "secret": "x"}
+        for wait in (0, 1):
+            with FakeServer(hello) as one, FakeServer(hello) as two:
+                one.before["acquire"] = lambda: asleep.__setitem__(0, asleep[0] + 5)
+                with mock.patch("distrilock._now", lambda: really() + asleep[0]):
+                    with distrilock.connect([one.url, two.url]) as client:
+                        self.assertTrue(client.acquire("a", wait=wait).held)
+
+    def test_last_server_may_take_most_of_a_short_connect_timeout_for_its_answer(self) -> None:
+        really, passed = distrilock._now, [0.0]
+
+        def delay() -> None:
+            time.sleep(0.1)
+            passed[0] += 30
+            time.sleep(0.1)
+
+        with FakeServer({}) as server, mock.patch.multiple(
+            distrilock, BESIDE_SECONDS=50, SLICE_SECONDS=0.01, _now=lambda: really() + passed[0]
+        ):
+            server.before["hello"] = delay
+            distrilock.connect(server.url, connect_timeout=50).close()
+
+    def test_grant_that_is_read_only_after_a_stop_beyond_the_wait_is_taken(self) -> None:
+        program = "import distrilock, sys; print(distrilock.connect(sys.argv[1]).acquire('a', wait=1).token)"
+
+        def stop() -> None:
+            for pause, number in ((0.1, signal.SIGSTOP), (1 + distrilock.ANSWER_SECONDS, signal.SIGCONT)):
+                time.sleep(pause)
+                child.send_signal(number)
+            time.sleep(0.05)  # The thread that waits wakes first.
+
+        with FakeServer({}) as server:
+            server.before["acquire"] = stop
+            child = subprocess.Popen([sys.executable, "-c", program, server.url], stdout=subprocess.PIPE)
+            self.assertEqual(child.communicate(timeout=PATIENCE)[0], b"7\n")
+
+    def test_grant_after_a_pause_is_held_if_the_server_vouches_for_it_again(self) -> None:
+        really, asleep = distrilock._now, [0.0]
+        for ping in ({"validFor": 60_000}, {}):
+            with FakeServer({"validFor": 60_000}) as server:
+                server.answers["ping"] = ping
+                server.before["acquire"] = lambda: asleep.__setitem__(0, asleep[0] + 70)
+                with mock.patch("distrilock._now", lambda: really() + asleep[0]):
+                    with distrilock.connect(server.url) as client:
+                        if ping:
+                            self.assertTrue(client.acquire("a").held)
+                        else:
+                            with self.assertRaises(distrilock.LockError) as refusal:
+                                client.acquire("a")
+                            self.assertEqual(refusal.exception.code, "STORE_UNAVAILABLE")
+
+    def test_client_that_stood_still_for_longer_than_its_grace_says_bye(self) -> None:
+        really = distrilock._now
+        with FakeServer({"grace": 1_500, "secret": "x"}) as server, distrilock.connect(server.url) as client:
+            lock = client.acquire("a")
+            with mock.patch("distrilock._now", lambda: really() + 2):
+                self.assertTrue(lock.lost.wait(PATIENCE))
+                while server.heard.get(timeout=PATIENCE) != "bye":
+                    pass
+
+    def test_lock_is_lost_in_time_while_a_name_or_an_access_key_is_looked_up(self) -> None:
+        is_over = threading.Event()
+        self.addCleanup(is_over.set)
+
+        def hang(*_: object) -> Any:
+            is_over.wait()
+            raise OSError("test")
+
+        key = mock.Mock(return_value=None)
+        for away in (mock.patch("socket.getaddrinfo", hang), mock.patch.object(key, "side_effect", hang)):
+            with FakeServer({"grace": 1_500, "secret": "x"}) as server:
+                with distrilock.connect(server.url, access_key=key) as client:
+                    lock = client.acquire("a")
+                    with away:
+                        server.hang_up()
+                        self.assertTrue(lock.lost.wait(PATIENCE))
+
+    def test_reads_and_attempts_give_up_while_the_session_waits_for_its_server(self) -> None:
+        with FakeServer({"grace": 20_000, "secret": "x"}) as server:
+            with distrilock.connect(server.url, connect_timeout=1) as client:
+                lock = client.acquire("a")
+                server.hang_up()
+                with mock.patch("distrilock.ANSWER_SECONDS", 0):
+                    for give_up in (lambda: client.who("a"), lambda: client.acquire("b", wait=0)):
+                        with self.assertRaises(distrilock.ServerGone) as caught:
+                            give_up()
+                        self.assertEqual(caught.exception.code, "UNREACHABLE")
+                    self.assertRaises(distrilock.LockTimeout, client.acquire, "b", wait=0.05)
+                lock.check()
+
+    def test_wait_that_is_over_while_no_server_answers_is_a_timeout(self) -> None:
+        with FakeServer({}) as server, distrilock.connect(server.url) as client:
+            server.hang_up()
+            with self.assertRaises(distrilock.LockTimeout) as caught:
+                client.acquire("a", wait=0.05)
+            self.assertIsInstance(caught.exception.__cause__, distrilock.ServerGone)
+
+    def test_exception_is_held_up_once_by_a_silent_server_however_much_there_is_to_end(self) -> None:
+        waits: List[float] = []
+        really = distrilock._Latch.wait
+
+        def wait(latch: Any, timeout: float = -1) -> bool:
+            waits.append(timeout)
+            return really(latch, timeout)
+
+        with FakeServer({}) as server, mock.patch("distrilock.ANSWER_SECONDS", 0.5):
+            with mock.patch("distrilock._Latch.wait", wait), self.assertRaises(ZeroDivisionError):
+                with distrilock.connect(server.url) as client, client.lock("a"), client.lock("a"):
+                    server.is_silent = True
+                    waits.clear()
+                    raise ZeroDivisionError
+        self.assertEqual(len(waits), 3)
+        self.assertLess(sum(waits), 3 * 0.5)
+
+    def test_clients_that_are_open_at_the_exit_end_at_once(self) -> None:
+        # None of the servers answers before all have heard of the end.
+        everywhere = threading.Barrier(3)
+
+        def bye() -> None:
+            everywhere.wait(PATIENCE)
+
+        program = (
+            "import distrilock, sys\n"
+            "distrilock.ANSWER_SECONDS = 1_000\n"
+            "clients = [distrilock.connect(url) for url in sys.argv[1:]]\n"
+        )
+        with contextlib.ExitStack() as stack:
+            servers = [stack.enter_context(FakeServer({})) for _ in range(3)]
+            for server in servers:
+                server.before["bye"] = bye
+            self.assertEqual(run(program, *(server.url for server in servers)), (0, ""))
+        self.assertFalse(everywhere.broken)
+
+    def test_fork_while_another_thread_connects_leaves_the_connection_to_the_parent(self) -> None:
+        context = multiprocessing.get_context("fork")
+        is_over = context.Event()
+        child = context.Process(target=is_over.wait, daemon=True)
+        with FakeServer({}) as server:
+            server.before["hello"] = child.start
+            distrilock.connect(server.url).close()
+            # It ends with the last copy of the connection.
+            server.thread.join(PATIENCE)
+            is_ended = not server.thread.is_alive()
+            is_over.set()
+            child.join()
+        self.assertTrue(is_ended)
+
+
+@contextlib.contextmanager
+def hole(is_frozen: bool = False) -> Iterator[Tuple[str, int]]:
+    """The address of a host that is off: nothing comes back. Or of a frozen program: its kernel connects."""
+    with contextlib.ExitStack() as stack:
+        silent = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=9 if is_frozen else 0))
+        for _ in range(0 if is_frozen else 3):  # more than it queues
+            one = stack.enter_context(socket.socket())
+            one.setblocking(False)
+            one.connect_ex(silent.getsockname())
+        yield silent.getsockname()
+
+
+class SeveralDaemonsTest(unittest.TestCase):
+    def test_try_reaches_a_server_though_the_one_before_it_is_off_or_frozen(self) -> None:
+        for is_frozen in (False, True):
+            self.try_after(is_frozen)
+
+    def try_after(self, is_frozen: bool) -> None:
+        with hole(is_frozen) as (host, port), distrilock.connect(SERVERS[0]) as other:
+            with distrilock.connect([SERVERS[0], f"distrilock://{host}:{port}"], name="mine") as client:
+                sessions = other.ask("sessions")["sessions"]
+                [mine] = [one for one in sessions if one.get("client", {}).get("name") == "mine"]
+                lock = client.acquire("a")
+                other.ask("kick", session=mine["session"], reason="test")
+                self.assertTrue(lock.lost.wait(PATIENCE))
+                self.assertTrue(is_free(client, "a"))
+
+    def test_next_address_of_a_name_is_tried_when_the_first_does_not_answer(self) -> None:
+        port = int(SERVERS[0].rpartition(":")[2])
+        kind = (socket.AF_INET, socket.SOCK_STREAM, 0, "")
+        with hole() as silent:
+            found = [(*kind, silent), (*kind, ("127.0.0.1", port))]
+            # Has the parameters of eventlet's.
+            look_up = mock.Mock(side_effect=lambda host, port, family=0, socktype=0: found)
+            with mock.patch("socket.getaddrinfo", look_up):
+                with distrilock.connect("distrilock://locks.example", connect_timeout=3) as client:
+                    client.who("a")
+
+    def test_slow_look_up_goes_on_beside_the_next_and_a_late_connection_is_closed(self) -> None:
+        really = socket.getaddrinfo
+        calls = itertools.count()
+        is_next, is_over = threading.Event(), threading.Event()
+
+        def look_up(*words: Any, **options: Any) -> Any:
+            if next(calls) == 0:
+                is_next.wait()
+            else:
+                is_next.set()
+                is_over.wait()
+            return really(*words, **options)
+
+        with socket.create_server(("127.0.0.1", 0)) as late, mock.patch("socket.getaddrinfo", look_up):
+            late.settimeout(PATIENCE)
+            second = f"distrilock://127.0.0.1:{late.getsockname()[1]}"
+            try:
+                with distrilock.connect([SERVERS[0], second], connect_timeout=3) as client:
+                    client.who("a")
+            finally:
+                is_over.set()
+            with late.accept()[0] as connection:
+                connection.settimeout(PATIENCE)
+                self.assertEqual(connection.recv(1), b"")
+
+    def test_session_goes_on_at_another_daemon_of_a_cluster(self) -> None:
+        hello = {"guarantee": "quorum", "grace": 60_000, "secret": "x"}
+        # The hello is request 1, the acquire request 2.
+        held = {"lock": 2, "mode": "EX", "token": 1}
+        with FakeServer(hello) as one, FakeServer({**hello, "locks": [held]}) as two:
+            with distrilock.connect([one.url, two.url]) as client, client.lock("a") as lock:
+                one.hang_up()
+                client.who("a")
+                lock.check()
+            self.assertEqual([two.heard.get() for _ in range(4)], ["hello", "who", "release", "bye"])
+
+    def test_session_of_a_cluster_that_seems_to_have_nothing_is_resumed_and_emptied(self) -> None:
+        hello = {"guarantee": "quorum", "grace": 60_000, "secret": "x"}
+        with FakeServer(hello) as one, FakeServer({**hello, "waiting": [2]}) as two:
+            one.before["acquire"] = lambda: "TIMEOUT"
+            with distrilock.connect([one.url, two.url]) as client:
+                self.assertRaises(distrilock.LockTimeout, client.acquire, "a", wait=1)
+                one.hang_up()
+                try:
+                    self.assertEqual([two.heard.get(timeout=PATIENCE) for _ in range(2)], ["hello", "cancel"])
+                finally:
+                    client.who("a")  # The second server waits for a connection.
+
+    def test_wait_that_ran_out_without_a_connection_is_not_sent_again(self) -> None:
+        with FakeServer({}) as server:
+            server.before["acquire"] = lambda: time.sleep(0.1) or "NOT_HELD"
+            with distrilock.connect(server.url) as client:
+                self.assertRaises(distrilock.LockTimeout, client.acquire, "a", wait=0.05)
+            self.assertEqual([server.heard.get() for _ in range(3)], ["hello", "acquire", "bye"])
+
+    def test_loss_says_that_the_server_that_is_left_refuses_the_access_key(self) -> None:
+        with FakeServer({"grace": 1_500, "secret": "x"}) as one, FakeServer({}) as two:
+            two.before["hello"] = lambda: "UNAUTHENTICATED"
+            with distrilock.connect([one.url, two.url]) as client:
+                lock = client.acquire("a")
+                one.hang_up()
+                while lock.held:  # This thread finds out by its clock.
+                    time.sleep(0)
+                with self.assertRaisesRegex(distrilock.LockLost, f"{two.url}: Cannot do that: test"):
+                    lock.check()
+
+    def test_lock_that_ended_by_time_while_it_was_released_is_no_loss_but_a_broken_one_is(self) -> None:
+        for loss in ({"reason": "expired"}, {"reason": "broken", "why": "test"}, {"reason": "kicked"}):
+            hello = {"guarantee": "quorum", "grace": 60_000, "secret": "x"}
+            with FakeServer(hello) as one, FakeServer({**hello, "lost": [{"lock": 2, **loss}]}) as two:
+                with distrilock.connect([one.url, two.url]) as client:
+                    if loss["reason"] == "kicked":
+                        two.before["hello"] = lambda: "SESSION_GONE"
+
+                    def hang_up() -> None:
+                        one.is_silent = True
+                        one.connection.shutdown(socket.SHUT_RDWR)
+
+                    one.before["release"] = hang_up
+                    self.assertEqual(client.acquire("a").release(), loss["reason"] == "expired")
+        with FakeServer({}) as one, distrilock.connect(one.url) as client:
+            one.before["release"] = hang_up
+            self.assertFalse(client.acquire("a").release())
+
+    def test_session_goes_on_at_its_daemon_though_another_one_has_not_heard_of_it_yet(self) -> None:
+        hello = {"guarantee": "quorum", "grace": 60_000, "secret": "x"}
+        with FakeServer(hello) as one, FakeServer(hello) as two, contextlib.ExitStack() as later:
+
+            def hang_up() -> None:
+                one.is_silent = True
+                one.listener.close()
+                one.connection.shutdown(socket.SHUT_RDWR)
+
+            def refuse() -> str:
+                back = FakeServer({**hello, "locks": [], "waiting": [], "lost": []}, int(one.url.split(":")[2]))
+                back.before["hello"] = lambda: resumed.append(back.request.get("resume"))
+                later.enter_context(back)
+                return "SESSION_GONE"
+
+            resumed: List[object] = []
+            one.before["acquire"], two.before["hello"] = hang_up, refuse
+            with distrilock.connect([one.url, two.url]) as client:
+                client.acquire("a")
+        self.assertEqual(resumed, [{"session": "s", "secret": "x"}])
+
+    def test_daemon_whose_answer_to_a_resume_was_lost_is_asked_once_more(self) -> None:
+        hello = {"grace": 60_000, "secret": "x"}
+        resumed = {**hello, "locks": [{"lock": 2, "mode": "EX", "token": 7}]}
+        with FakeServer(hello) as one, FakeServer(resumed) as two, contextlib.ExitStack() as later:
+
+            def restart_both() -> None:
+                two.is_silent = True
+                two.listener.close()
+                one.thread.join()
+                home, _ = (later.enter_context(FakeServer(resumed, int(old.url.split(":")[2]))) for old in (one, two))
+                home.before["hello"] = lambda: "SESSION_GONE"
+                home.refusal = "Cannot resume the session: this daemon does not know it"
+                two.connection.shutdown(socket.SHUT_RDWR)
+
+            two.before["hello"] = restart_both
+            with distrilock.connect([one.url, two.url]) as client:
+                lock = client.acquire("a")
+                one.hang_up()
+                client.who("a")
+                lock.check()
+
+    def test_client_that_stood_still_within_its_grace_keeps_its_connection(self) -> None:
+        really = distrilock._now
+        with FakeServer({"grace": 90_000, "secret": "x"}) as server, distrilock.connect(server.url) as client:
+            client.acquire("a")
+            with mock.patch("distrilock._now", lambda: really() + 40):
+                self.assertEqual([server.heard.get(timeout=PATIENCE) for _ in range(3)], ["hello", "acquire", "ping"])
+
+    def test_conversion_that_was_granted_before_a_stall_tells_of_the_loss(self) -> None:
+        really, asleep = distrilock._now, [0.0]
+        with FakeServer({}) as server, mock.patch("distrilock._now", lambda: really() + asleep[0]):
+            server.before["convert"] = lambda: asleep.__setitem__(0, 61.0)
+            with distrilock.connect(server.url) as client:
+                self.assertRaises(distrilock.LockLost, client.acquire("a", mode="PR", ttl=60).convert, "EX")
+
+    def test_lock_is_converted_again_when_the_cluster_has_not_heard_of_it(self) -> None:
+        hello = {"guarantee": "quorum", "grace": 60_000, "secret": "x"}
+        held = {"lock": 2, "mode": "EX", "token": 1}
+        with FakeServer(hello) as one, FakeServer({**hello, "locks": [held]}) as two:
+            with distrilock.connect([one.url, two.url]) as client, client.lock("a") as lock:
+                lock.convert("PR")
+                one.hang_up()
+                client.who("a")
+                lock.check()
+            self.assertEqual(sorted(two.heard.get() for _ in range(5)), ["bye", "convert", "hello", "release", "who"])
+
+    def test_lock_that_was_given_up_is_cancelled_before_an_acquire_is_repeated(self) -> None:
+        hello = {"guarantee": "quorum", "grace": 60_000, "secret": "x"}
+        held = {"lock": 2, "mode": "EX", "token": 1}
+        with FakeServer(hello) as one, FakeServer({**hello, "locks": [held]}) as two:
+            with distrilock.connect([one.url, two.url]) as client:
+                client.acquire("a").release()
+                one.before["acquire"] = lambda: one.connection.shutdown(socket.SHUT_RDWR)
+                client.acquire("a")
+            self.assertEqual([two.heard.get() for _ in range(3)], ["hello", "cancel", "acquire"])
+
+    def test_next_server_is_tried_first_when_one_stands_still(self) -> None:
+        with FakeServer({"heartbeatMs": 500}) as one, FakeServer({}) as two:
+            # The copy of its port keeps the first one silent, not refusing: it would be waited for 500 s.
+            both = [one.url, two.url]
+            with one.listener.dup(), distrilock.connect(both, connect_timeout=1_000) as client:
+                lock = client.acquire("a")
+                one.is_silent = True
+                self.assertTrue(lock.lost.wait(PATIENCE))
+                client.who("a")
+            self.assertEqual([two.heard.get() for _ in range(3)], ["hello", "who", "bye"])
+
+    def test_session_goes_on_at_another_daemon_of_the_directory(self) -> None:
+        with distrilock.connect([SERVERS[4], SERVERS[0]], grace=30) as client, client.lock("a") as lock:
+            command("kill 4")
+            self.assertEqual(client.who("a")["held"][0]["token"], lock.token)
+            lock.check()
+
+    def test_session_goes_on_in_a_cluster_that_takes_longer_for_that_than_the_first_attempt_waits(self) -> None:
+        hello = {"guarantee": "quorum", "grace": 12_000, "secret": "x"}
+        resumed = {**hello, "locks": [{"lock": 2, "mode": "EX", "token": 1}]}
+        with FakeServer(hello) as one, FakeServer(resumed) as two, FakeServer(resumed) as three:
+            for slow in (two, three):
+                slow.before["hello"] = lambda: time.sleep(3.5)
+            with distrilock.connect([one.url, two.url, three.url], connect_timeout=20) as client:
+                with client.lock("a") as lock:
+                    one.hang_up()
+                    client.who("a")
+                    lock.check()
+
+    def test_session_goes_on_in_a_cluster_without_trying_its_silent_daemon_first(self) -> None:
+        hello = {"guarantee": "quorum", "grace": 60_000, "secret": "x"}
+        resumed = {**hello, "locks": [{"lock": 2, "mode": "EX", "token": 1}]}
+        with FakeServer({**hello, "heartbeatMs": 1_000}) as one, one.listener.dup() as door, FakeServer(resumed) as two:
+            with distrilock.connect([one.url, two.url]) as client, client.lock("a"):
+                one.is_silent = True
+                self.assertEqual(two.heard.get(timeout=PATIENCE), "hello")
+                door.setblocking(False)
+                self.assertRaises(BlockingIOError, door.accept)
+
+    def test_only_daemon_is_asked_while_it_drains(self) -> None:
+        with FakeServer({}) as server, distrilock.connect(server.url, connect_timeout=1) as client, client.lock("a"):
+            server.connection.sendall(b'{"push":"draining","closesIn":30000}\n')
+            # The first answer comes after the push.
+            for _ in range(2):
+                client.who("a")
+
+    def test_daemon_that_drains_keeps_the_lock_and_new_requests_go_to_the_next_one(self) -> None:
+        with distrilock.connect([SERVERS[3], SERVERS[0]]) as client, distrilock.connect(SERVERS[0]) as other:
+            with client.lock("a") as lock:
+                client.ask("drain")
+                with client.lock("b"):
+                    self.assertEqual(other.who("b")["heldCount"], 1)
+                    lock.check()
+
+    def test_killed_daemon_loses_the_lock_and_what_waits_goes_to_the_next_one(self) -> None:
+        with distrilock.connect(SERVERS[1]) as other, distrilock.connect(reversed(SERVERS[1:4])) as client:
+            lock = client.acquire("b")
+            holder = other.acquire("b")
+            tokens: List[int] = []
+
+            def wait() -> None:
+                with client.lock("b") as second:
+                    tokens.append(second.token)
+
+            thread = threading.Thread(target=wait)
+            thread.start()
+            until_waiting(client, "b")
+            command("kill 2")
+            self.assertTrue(lock.lost.wait(PATIENCE))
+            until_waiting(other, "b")
+            self.assertEqual(tokens, [])
+            holder.release()
+            thread.join()
+            self.assertEqual(len(tokens), 1)
+
+
+if __name__ == "__main__":
+    faulthandler.dump_traceback_later(100, exit=True)
+    unittest.main(verbosity=2)

@@ -1,0 +1,138 @@
+/**
+ * The locks of the `http` backend of Terraform and OpenTofu (`docs/rest.md` section 8). They are HTTP locks
+ * that are identified by the ID of the lock info, and last until UNLOCK, since these programs never renew.
+ * The state is stored elsewhere.
+ *
+ * Sources: https://developer.hashicorp.com/terraform/language/backend/http, and the recorded requests of
+ * Terraform 1.11 and OpenTofu 1.11 (`tests/conformance/terraform_test.ts`).
+ *
+ * @module
+ */
+import type { Party } from "../../../client/protocol/messages.ts";
+import type { Access } from "../../session/access.ts";
+import { askOnce, type HttpLocks } from "../rest/locks.ts";
+import { badRequest, Refusal } from "../rest/problem.ts";
+import { callerOf, type HttpRequest, json, readRest, readRestAcquire } from "../rest/request.ts";
+import type { HttpParts, Routes } from "../rest/routes.ts";
+
+/** Default `ttl` of a state lock, in milliseconds: longer than an apply, since nothing renews it. */
+const STATE_TTL_MS_DEFAULT = 24 * 3_600_000;
+
+/** Returns the handlers of `/terraform/NAME`, which is also the lock name. */
+export function terraformRoutes(parts: HttpParts, locks: HttpLocks): Routes {
+  const { limits, sessions: { gate, clock } } = parts;
+  return {
+    "LOCK /terraform/*": async (request) => {
+      const caller = callerOf(request, gate);
+      const { ID, Operation: reason, Who, Version = "" } = await request.bodyFields(limits);
+      if (typeof ID !== "string" || !/^[!-~]{1,64}$/.test(ID)) {
+        throw badRequest("Cannot read field ID: want 1 to 64 printable ASCII characters");
+      }
+      const name = nameOf(request);
+      const asked = readRestAcquire({
+        ttl: STATE_TTL_MS_DEFAULT,
+        ...request.queryFields("ttl", "wait"),
+        name,
+        mode: "EX",
+        reason,
+        labels: { Version },
+        client: { host: request.peer, ...clientOf(Who) },
+      }, limits.httpWaitMsMax);
+      const asker = { caller, profile: undefined, signal: request.signal, waitMs: asked.command.wait };
+      const sinceMs = clock.now();
+      const key = replayKeyOf(name, ID);
+      // The job may have got the lock from a daemon that has ended.
+      if (!locks.repeated(caller, key) && await locks.foundBy(asker, key)) return json({ ID });
+      try {
+        await locks.acquire(asked, {
+          ...asker,
+          idempotencyKey: key,
+          foundBy: key,
+          waitedMs: clock.now() - sinceMs,
+        });
+        return json({ ID });
+      } catch (error) {
+        if (!(error instanceof Refusal) || !["BUSY", "TIMEOUT"].includes(error.error.code)) throw error;
+        return json(lockInfoOf(error.error.blockedBy?.[0]), 423);
+      }
+    },
+    "UNLOCK /terraform/*": async (request) => {
+      const caller = callerOf(request, gate);
+      const { ID } = await request.bodyFields(limits);
+      if (ID !== undefined && typeof ID !== "string") throw badRequest("Cannot read field ID: want a text");
+      const name = nameOf(request);
+      const key = replayKeyOf(name, String(ID));
+      const own = locks.repeated(caller, key) ?? await locks.foundBy({ caller, signal: request.signal }, key);
+      if (own) await request.unlessLeft(locks.release(own));
+      else if (ID !== undefined && locks.hasEnded(caller, key)) {
+        throw new Refusal({ code: "NOT_HELD", message: `Cannot unlock ${name}: its lock has ended` });
+      } else await forceUnlock(parts, { caller, name, id: ID, signal: request.signal });
+      return json({});
+    },
+  };
+}
+
+/**
+ * Breaks the lock of another caller, which needs the right to. OpenTofu's `force-unlock` sends the ID that a
+ * refused LOCK was told, Terraform's sends nothing.
+ */
+async function forceUnlock(
+  parts: HttpParts,
+  { caller, name, id, signal }: {
+    readonly signal: AbortSignal;
+    readonly caller: Access;
+    readonly name: string;
+    readonly id: string | undefined;
+  },
+): Promise<void> {
+  const client = { caller, signal, profile: { name: "force-unlock" } };
+  // Denied by the question that follows, so no session sees the break [P-81].
+  if (!caller.allows("read", name)) {
+    parts.sessions.audit("denied.break", { subject: caller.subject, name, reason: "force-unlock" });
+  }
+  const { state, outsideHolder } = await askOnce(parts, client, "described", { op: "who", name });
+  // Maybe of a daemon that has ended.
+  const holders = outsideHolder ? [...state.held, outsideHolder] : state.held;
+  const holder = holders.find((party) =>
+    id === undefined ? party.mode !== "NL" : lockInfoOf(party).ID === id
+  );
+  if (holder?.token === undefined) {
+    const whose = id === undefined ? "" : ` with the ID ${JSON.stringify(id)}`;
+    throw new Refusal({ code: "NOT_HELD", message: `Cannot unlock ${name}: nobody here holds it${whose}` });
+  }
+  const { token, slot } = holder;
+  await askOnce(parts, client, "broken", { op: "break", name, token, slot, reason: "force-unlock" });
+}
+
+/**
+ * Returns the lock info of any holder; `undefined` stands for one that is unknown, or hidden. Its ID is not
+ * the one of LOCK, with which others could release the lock.
+ */
+function lockInfoOf(holder: Party | undefined): Readonly<Record<string, string>> {
+  if (!holder) return { ID: "unknown" };
+  const { session, request, labels, reason = "", client, since } = holder;
+  return {
+    ID: `${session}.${request}`,
+    Operation: reason,
+    Who: [client?.name, client?.host].filter((text) => text !== undefined).join("@"),
+    Version: labels?.Version ?? "",
+    Created: new Date(since).toISOString(),
+  };
+}
+
+/** Splits `user@host`. Anything else is taken for the name, and checked as that. */
+function clientOf(who: unknown): { readonly name: unknown; readonly host?: string } {
+  if (typeof who !== "string" || !who.includes("@")) return { name: who };
+  const at = who.lastIndexOf("@");
+  return { name: who.slice(0, at), host: who.slice(at + 1) };
+}
+
+/** Throws a {@link Refusal} when the path gives no lock name. */
+function nameOf({ params }: HttpRequest): string {
+  return readRest("who", { name: `terraform/${params.name}` }).name;
+}
+
+/** Makes the idempotency key of a LOCK: an ID is valid for one name. */
+function replayKeyOf(name: string, id: string): string {
+  return `${name} ${id}`;
+}

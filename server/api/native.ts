@@ -1,0 +1,504 @@
+/**
+ * The native dialect: the requests and answers of `docs/protocol.md`, one JSON object per frame.
+ *
+ * ```text
+ *   NEW ──hello──▶ OPEN ──▶ OVER      [ended, hangUp, bye]; from NEW too
+ *    └──▶ RESUMING ──▲ └──▶ NEW        [resume]
+ * ```
+ *
+ * - NEW: no session; anything but a hello is refused.
+ * - RESUMING: the store is asked for its session, which other daemons may have; further frames wait in
+ *   the transport.
+ * - OPEN: requests go to the session, and its effects are sent as answers and pushes.
+ * - OVER: no session. Its session may live on, see `server/session/sessions.ts`.
+ *
+ * @module
+ */
+import { decodeRequest, encodeMessage } from "../../client/protocol/codec.ts";
+import { type ErrorCode, type Fault, SESSION_UNKNOWN } from "../../client/protocol/codes.ts";
+import type {
+  Checked,
+  CheckedRequest,
+  Guarantee,
+  HelloAnswer,
+  Resume,
+  ServerMessage,
+} from "../../client/protocol/messages.ts";
+import { PROTOCOL_VERSION } from "../../client/protocol/version.ts";
+import { assertNever } from "../runtime/assert.ts";
+import { epochMsOf } from "../runtime/clock.ts";
+import type { Converted, Granted } from "../lock/commands.ts";
+import { type Access, isAccess } from "../session/access.ts";
+import type { Administration, AdministrationVerb, Administrator } from "../session/administration.ts";
+import type { Seat, Session, SessionListener } from "../session/session.ts";
+import { adoptSession, type ResumeOptions, type Sessions } from "../session/sessions.ts";
+import type { WatchEffect, WatchEvent } from "../session/watches.ts";
+import type { Effect } from "../store/store.ts";
+import {
+  CLOSE,
+  type CloseCode,
+  type Conversation,
+  happeningText,
+  profileAt,
+  type Wire,
+} from "./conversation.ts";
+
+export interface NativeOptions {
+  readonly sessions: Sessions;
+  readonly administration: Administration;
+  readonly server: HelloAnswer["server"];
+  readonly limits: HelloAnswer["limits"];
+  /** After this many ms of silence each side asks the other for a sign of life; 0 = never. */
+  readonly heartbeatMs: number;
+}
+
+/**
+ * Characters of values that the grants of one write may have before they are queued. A grant can take 200 KB,
+ * and one answer of the store can bring thousands, for which no request has paid with its time.
+ */
+const VALUES_AT_ONCE = 2_048;
+/** Characters of queued messages that are sent between two looks at the clock. */
+const QUEUED_AT_ONCE = 16_384;
+
+export class NativeConversation implements Conversation, SessionListener {
+  readonly heartbeatMs: number;
+  askMs: number;
+  readonly #options: NativeOptions;
+  readonly #wire: Wire;
+  #session: Session | undefined;
+  /** Resolves when RESUMING is over; undefined in other states. */
+  #resuming: PromiseWithResolvers<void> | undefined;
+  #isOver = false;
+  #byeAnswered: Promise<void> | undefined;
+  /** Grants that wait for a turn to be encoded, and the frames behind them, with the length of those. */
+  readonly #queue: (Granted | Converted | string)[] = [];
+  #queuedLength = 0;
+  /** Resolves when the queue is empty; undefined then. */
+  #sending: Promise<void> | undefined;
+  /** See {@link VALUES_AT_ONCE}. */
+  #valuesLength = 0;
+  /** Whether a request is being carried out that has had no grant yet: its turn pays for one. */
+  #isPaid = false;
+
+  constructor(options: NativeOptions, wire: Wire) {
+    this.heartbeatMs = this.askMs = options.heartbeatMs;
+    this.#options = options;
+    this.#wire = wire;
+  }
+
+  get introduced(): boolean {
+    return this.#session !== undefined || this.#byeAnswered !== undefined;
+  }
+
+  get account(): string | undefined {
+    return this.#session?.access.account;
+  }
+
+  get backlog(): Promise<void> | undefined {
+    return this.#resuming?.promise ?? this.#sending ?? this.#session?.backlog;
+  }
+
+  receive(frame: string): void {
+    // Without a working store the server must not guarantee the locks, not even in the answer to a ping.
+    this.#session?.check();
+    if (this.#isOver) return;
+    const request = decodeRequest(frame);
+    if ("fault" in request) this.#refuse(request.id, request.code, request.message);
+    else if (request.op === "hello") this.#hello(request);
+    else if (this.#session) this.#carryOut(this.#session, request);
+    else {
+      const message = `Cannot ${request.op}: the first request of a connection is hello`;
+      this.#refuse(request.id, "BAD_REQUEST", message);
+    }
+  }
+
+  fail({ code, message }: Fault, close: CloseCode): void {
+    this.#refuse(null, code, message);
+    this.#close(close);
+  }
+
+  ping(): void {
+    this.#send({ push: "ping" });
+  }
+
+  timeOut(afterMs: number): void {
+    const fault = this.#session ? `no word for ${afterMs} ms` : `no hello within ${afterMs} ms`;
+    this.fail({ code: "TIMEOUT", message: `Cannot keep the connection: ${fault}` }, CLOSE.policy);
+  }
+
+  lastAnswers(): Promise<void> | undefined {
+    return this.#byeAnswered ?? this.#session?.lastAnswers()?.then(() => this.#sending) ?? this.#sending;
+  }
+
+  ended(): void {
+    this.#isOver = true;
+    this.#queue.length = 0;
+    this.#endResuming();
+    const session = this.#session;
+    if (!session) return;
+    session.leave(this);
+    this.#session = undefined;
+    const canLose = session.stage === "detached" && this.#options.sessions.usedBy(session) > 0;
+    session.seat = canLose ? this.#wire.keepSeat?.(session.access.account) : undefined;
+  }
+
+  get unsentBytes(): number {
+    return this.#wire.unsentBytes + this.#queuedLength;
+  }
+
+  answer(work: () => void): Promise<void> {
+    return this.#sending?.then(() => this.answer(work)) ?? this.#wire.answer(work);
+  }
+
+  hear(effect: Effect | WatchEffect): void {
+    if (effect.type === "event") return this.#sendFrame(eventFrame(effect));
+    const isGrant = effect.type === "granted" || effect.type === "converted";
+    if (!isGrant || !this.#hasToWait(effect)) return this.#sendFrame(this.#encode(effect));
+    this.#queue.push(effect);
+    // Also to a client that does not read: only what is encoded counts for the limits of output.
+    this.#sending ??= this.#wire.inTurns(() => this.#sendQueued());
+  }
+
+  /** Counts the values of a grant, and returns whether it is queued. */
+  #hasToWait(grant: Granted | Converted): boolean {
+    if (this.#sending) return true;
+    if (this.#isPaid) return this.#isPaid = false;
+    if (this.#wire.unsentBytes === 0) this.#valuesLength = 0;
+    const fenced = grant.type === "granted" ? grant.fenced : [grant];
+    for (const { value } of fenced) this.#valuesLength += value?.text.length ?? 0;
+    return this.#valuesLength > VALUES_AT_ONCE;
+  }
+
+  /** Sends some of the queue, and returns whether more is left. */
+  #sendQueued(): boolean {
+    let [count, length] = [0, 0];
+    for (const next of this.#queue) {
+      if (typeof next === "string") this.#queuedLength -= next.length;
+      const frame = typeof next === "string" ? next : this.#encode(next);
+      this.#wire.send(frame);
+      count++;
+      if ((length += frame.length) >= QUEUED_AT_ONCE) break;
+    }
+    this.#queue.splice(0, count);
+    if (this.#queue.length > 0) return true;
+    this.#sending = undefined;
+    this.#valuesLength = 0;
+    return false;
+  }
+
+  #encode(effect: Parameters<typeof messageOf>[0]): string {
+    return encodeMessage(messageOf(effect, this.#options.sessions.store.guarantee));
+  }
+
+  drain(closesIn: number): void {
+    this.#send({ push: "draining", closesIn });
+  }
+
+  hangUp(reason?: string): void {
+    this.#isOver = true;
+    this.#session = undefined;
+    if (reason !== undefined) this.#send({ push: "closing", reason });
+    this.#close(reason === undefined ? CLOSE.goingAway : CLOSE.policy);
+  }
+
+  #hello({ id, version, accessKey, client, grace, resume, visit }: Checked<"hello">): void {
+    if (version !== PROTOCOL_VERSION) {
+      const message = `Cannot speak version ${version}: this server speaks ${PROTOCOL_VERSION}`;
+      this.#refuse(id, "UNSUPPORTED", message);
+      return this.#close(CLOSE.protocol);
+    }
+    if (this.#session) {
+      return this.#refuse(id, "BAD_REQUEST", "Cannot open a session: the connection has one");
+    }
+    const { sessions } = this.#options;
+    const access = sessions.gate.identify(accessKey, this.#wire.peer);
+    if (!isAccess(access)) {
+      return this.#wire.closeLater(encodeMessage({ id, ok: false, error: access }), CLOSE.policy);
+    }
+    if (resume) return this.#resume(id, resume, access);
+    if (!this.#takeSeat(id, access)) return;
+    const refusal = sessions.refusal(sessions.graceFor(grace), access.account, visit);
+    if (refusal) {
+      this.#refuse(id, refusal.code, refusal.message);
+      // The client may try again without a grace; but a draining daemon accepts no session at all.
+      return refusal.code === "DRAINING" ? this.#close(CLOSE.goingAway) : undefined;
+    }
+    const { transport } = this.#wire;
+    const profile = profileAt(this.#wire, client);
+    const options = { access, graceMs: grace, transport, isVisit: visit };
+    const session = this.#session = sessions.open(this, profile, options);
+    if (session) this.#welcome(id, session, { secret: session.secret?.tell() });
+  }
+
+  /** Counts the connection; or refuses its hello, closes it, and returns false. */
+  #takeSeat(id: number, { account }: Access, before?: Seat): boolean {
+    const excess = this.#wire.countFor?.(account, before);
+    if (!excess) return true;
+    this.#refuse(id, excess.code, excess.message);
+    this.#close(CLOSE.policy);
+    return false;
+  }
+
+  #resume(id: number, resume: Resume, access: Access): void {
+    const { transport } = this.#wire;
+    const options = { attempt: id, access, transport };
+    this.#resuming = Promise.withResolvers();
+    this.#options.sessions.confirm(resume, options, (fault) => {
+      this.#endResuming();
+      if (this.#isOver) return;
+      if (fault) this.#refuse(id, fault.code, fault.message);
+      else this.#goOn(id, resume, options);
+    });
+  }
+
+  /** Resumes a session that is here, or takes it over from another daemon. */
+  #goOn(id: number, resume: Resume, options: ResumeOptions): void {
+    const { sessions } = this.#options;
+    if (!this.#takeSeat(id, options.access, sessions.resumable(resume, options)?.seat)) return;
+    const session = sessions.resume(this, resume, options);
+    if (session && "code" in session) return this.#refuse(id, session.code, session.message);
+    if (session) return this.#resumed(id, this.#session = session);
+    const isWanted = () => !this.#isOver;
+    this.#resuming = Promise.withResolvers();
+    const isAsked = adoptSession(
+      sessions,
+      resume,
+      { ...options, listener: this, isWanted },
+      (found) => {
+        this.#endResuming();
+        if (found && "code" in found) this.#refuse(id, found.code, found.message);
+        else if (!found) this.#refuseResume(id);
+        // The connection has ended meanwhile: the session continues as if that had happened after the resume.
+        else if (this.#isOver) found.leave(this);
+        else this.#resumed(id, this.#session = found);
+      },
+    );
+    if (isAsked) return;
+    this.#endResuming();
+    this.#refuseResume(id);
+  }
+
+  /**
+   * Refuses a resume, with the same words for an unknown session, a wrong secret and another subject, so that
+   * guessing reveals nothing.
+   */
+  #refuseResume(id: number): void {
+    if (!this.#options.sessions.isLeaving) {
+      const message = `${SESSION_UNKNOWN} (is it over, still at another daemon, or in another store?)`;
+      return this.#refuse(id, "SESSION_GONE", message);
+    }
+    this.#refuse(id, "DRAINING", "Cannot resume the session: the daemon leaves service");
+    this.#close(CLOSE.goingAway);
+  }
+
+  #resumed(id: number, session: Session): void {
+    const { sessions } = this.#options;
+    const { locks: held, waiting } = sessions.store.holdingsOf(session.id);
+    const locks = held.filter(({ lock }) => !sessions.kept.has(session.id, lock));
+    this.#welcome(id, session, { resumed: true, locks, waiting, lost: session.lost });
+    const { drainsInMs } = sessions;
+    if (drainsInMs !== undefined && !sessions.staysToTheEnd(session)) this.drain(drainsInMs);
+  }
+
+  #welcome(
+    id: number,
+    session: Session,
+    more: Pick<HelloAnswer, "secret" | "resumed" | "locks" | "waiting" | "lost">,
+  ): void {
+    const { sessions, server, limits, heartbeatMs } = this.#options;
+    const { graceMs, validForMs } = session;
+    session.seat = this.#wire;
+    // A client pings at every third of them, unless its timers are late, as in the hidden tab of a browser.
+    this.askMs = Math.min(heartbeatMs, (graceMs || Infinity) / 2, (validForMs || Infinity) / 2);
+    this.#send({
+      id,
+      ok: true,
+      version: PROTOCOL_VERSION,
+      session: session.id,
+      guarantee: sessions.store.guarantee,
+      server,
+      limits,
+      heartbeatMs,
+      now: this.#wallMs,
+      grace: graceMs || undefined,
+      validFor: validForMs,
+      storeAway: sessions.store.available ? undefined : true,
+      ...more,
+    });
+  }
+
+  /**
+   * Carries out requests about the connection, the sessions and the daemon here; all others go to the
+   * session.
+   */
+  #carryOut(session: Session, request: Exclude<CheckedRequest, Checked<"hello">>): void {
+    const { id } = request;
+    switch (request.op) {
+      case "ping":
+        return this.#send({ id, ok: true, now: this.#wallMs, validFor: session.validForMs });
+      case "bye": {
+        session.owe(id);
+        const end = () => {
+          this.#session = undefined;
+          this.#isOver = true;
+          const { listener } = session;
+          this.#byeAnswered = this.#answerEnd(id, session.end(), () => this.#close(CLOSE.normal));
+          // It may have been resumed while its end waited.
+          if (listener !== this) listener?.hangUp("the session was ended by a bye on another connection");
+        };
+        return this.#options.sessions.store.deferEnd?.(session.id, end) ? undefined : end();
+      }
+      case "sessions":
+      case "kick":
+      case "status":
+      case "drain": {
+        const administrator = this.#options.administration.admit(session, request.op);
+        if ("code" in administrator) return this.#refuse(id, administrator.code, administrator.message);
+        return this.#administrate(administrator, request);
+      }
+      default:
+        this.#isPaid = true;
+        session.do(request);
+        this.#isPaid = false;
+    }
+  }
+
+  #administrate(
+    administrator: Administrator,
+    request: CheckedRequest & { readonly op: AdministrationVerb },
+  ): void {
+    const { id } = request;
+    switch (request.op) {
+      case "sessions":
+        return this.#send({ id, ok: true, ...administrator.list(request) });
+      case "kick": {
+        const kicked = this.#options.sessions.find(request.session);
+        if (!kicked) {
+          return this.#refuse(
+            id,
+            "SESSION_GONE",
+            `Cannot kick ${request.session}: there is no such session at this daemon`,
+          );
+        }
+        if (kicked !== this.#session) {
+          const asker = this.#session;
+          asker?.owe(id);
+          return void this.#answerEnd(id, administrator.kick(request), () => asker?.owed.delete(id));
+        }
+        // Its connection ends with it.
+        this.#send({ id, ok: true });
+        return void administrator.kick(request);
+      }
+      case "status":
+        return this.#send({ id, ok: true, ...administrator.status() });
+      case "drain":
+        return this.#send({ id, ok: true, closesIn: administrator.drain() });
+    }
+  }
+
+  /** The time for clients, in milliseconds since 1970. */
+  get #wallMs(): number {
+    const { clock } = this.#options.sessions;
+    return Math.round(epochMsOf(clock) + clock.now());
+  }
+
+  /** Answers when a session has ended in the store, or why it has not, and then calls `done`. */
+  #answerEnd(id: number, ended: ReturnType<Session["end"]>, done = () => {}): Promise<void> | undefined {
+    const answer = (fault: Fault | undefined) => {
+      if (fault) this.#refuse(id, fault.code, fault.message);
+      else this.#send({ id, ok: true });
+      done();
+    };
+    return ended ? ended.then((fault) => this.answer(() => answer(fault))) : void answer(undefined);
+  }
+
+  #endResuming(): void {
+    this.#resuming?.resolve();
+    this.#resuming = undefined;
+  }
+
+  #refuse(id: number | null, code: ErrorCode, message: string): void {
+    this.#send({ id, ok: false, error: { code, message } });
+  }
+
+  #send(message: ServerMessage): void {
+    this.#sendFrame(encodeMessage(message));
+  }
+
+  #sendFrame(frame: string): void {
+    if (this.#queue.length === 0) return this.#wire.send(frame);
+    this.#queue.push(frame);
+    this.#queuedLength += frame.length;
+  }
+
+  /** Closes the connection. Queued grants are lost, as on a connection that breaks. */
+  #close(code: CloseCode): void {
+    for (const next of this.#queue.splice(0)) if (typeof next === "string") this.#wire.send(next);
+    this.#wire.close(code);
+  }
+}
+
+export function eventFrame({ watch, seq, happening }: WatchEvent): string {
+  return `{"push":"event","watch":${watch},"seq":${seq},${happeningText(happening).slice(1)}`;
+}
+
+export function messageOf(
+  effect: Effect | Exclude<WatchEffect, WatchEvent>,
+  guarantee: Guarantee,
+): ServerMessage {
+  switch (effect.type) {
+    case "granted": {
+      const { request: id, mode, fenced, expires } = effect;
+      const [{ name, token, slot, value }] = fenced;
+      const all = fenced.length > 1 ? fenced : undefined;
+      return { id, ok: true, lock: id, name, mode, token, guarantee, slot, value, all, expires };
+    }
+    case "refused": {
+      const { request: id, code, message, blockedBy, cycle, done } = effect;
+      return { id, ok: false, error: { code, message, blockedBy, cycle, done } };
+    }
+    case "converted": {
+      const { request: id, lock, mode, token, value } = effect;
+      return { id, ok: true, lock, mode, token, value };
+    }
+    case "renewed": {
+      const { request: id, lock, expires, expiresInMs: expiresIn } = effect;
+      return { id, ok: true, lock, expires, expiresIn };
+    }
+    case "verified":
+      return { id: effect.request, ok: true, lock: effect.lock, token: effect.token };
+    case "broken":
+      return { id: effect.request, ok: true, broken: effect.parties };
+    case "expiring":
+      return { push: "expiring", lock: effect.lock, expiresIn: effect.expiresInMs };
+    case "yield": {
+      const { lock, name, by } = effect;
+      return { push: "yield", lock, name, by };
+    }
+    case "released":
+    case "value-set":
+      return { id: effect.request, ok: true, lock: effect.lock };
+    case "released-all":
+      return { id: effect.request, ok: true, released: effect.locks };
+    case "cancelled":
+      return { id: effect.request, ok: true, request: effect.target, was: effect.was };
+    case "lost": {
+      const { lock, name, token, reason, why } = effect;
+      return { push: "lost", lock, name, token, reason, why };
+    }
+    case "described": {
+      const { request: id, state, outside, outsideHolder, paths, done } = effect;
+      return { id, ok: true, ...state, outside, outsideHolder, paths, done };
+    }
+    case "explained":
+      return { id: effect.request, ok: true, names: effect.names };
+    case "listed":
+      return { id: effect.request, ok: true, names: effect.names, next: effect.next };
+    case "watching":
+      return { id: effect.request, ok: true };
+    case "resync":
+      return { push: "resync", watch: effect.watch, seq: effect.seq };
+    default:
+      return assertNever(effect, "effect");
+  }
+}

@@ -1,0 +1,350 @@
+/**
+ * The event streams: events of names, as Server-Sent Events (`docs/rest.md` section 5).
+ *
+ * Source: WHATWG HTML section 9.2 (Server-sent events).
+ *
+ * @module
+ */
+import { Buffer } from "node:buffer";
+import type { ServerResponse } from "node:http";
+import { SILENT_BEATS_MAX } from "../../../client/protocol/limits.ts";
+import { Shares } from "../../runtime/shares.ts";
+import { happeningText } from "../conversation.ts";
+import type { Access } from "../../session/access.ts";
+import type { Session, SessionListener } from "../../session/session.ts";
+import type { WatchEffect, WatchEvent, WatchResync } from "../../session/watches.ts";
+import type { Effect } from "../../store/store.ts";
+import { Refusal } from "./problem.ts";
+import { type Answer, type HttpClient, type HttpRequest, readRest, type StreamBody } from "./request.ts";
+import type { HttpParts } from "./routes.ts";
+
+export class EventStreams {
+  readonly #parts: HttpParts;
+  /** The streams, by their ids. */
+  readonly #streams = new Map<string, EventStream>();
+  readonly #shares: Shares;
+
+  constructor(parts: HttpParts) {
+    this.#parts = parts;
+    this.#shares = new Shares("eventStreamsMax", parts.limits.eventStreamsMax);
+  }
+
+  /** Answers `GET /v1/events` with a new stream, or resumes the one that `Last-Event-ID` names. */
+  answer(request: HttpRequest): Answer {
+    const { prefix } = readRest("watch", request.queryFields());
+    const headers = {
+      "content-type": "text/event-stream",
+      "cache-control": "no-store",
+      // Proxies that buffer bodies would delay events.
+      "x-accel-buffering": "no",
+    };
+    if (request.method === "HEAD") return { status: 200, headers };
+    const { client } = request;
+    const access = client.caller;
+    const last = request.headers.get("last-event-id");
+    const [, word = "", seq] = /^([A-Za-z0-9_-]{1,64})\.(\d{1,15})$/.exec(last ?? "") ?? [];
+    const known = this.#streams.get(word);
+    if (known?.isOf(access, prefix)) {
+      return { status: 200, headers, body: known.body({ access, seq: Number(seq) }) };
+    }
+    const stream = this.#open(client, prefix);
+    // A client of a stream that no longer exists has missed events.
+    const from = { access, seq: last === null ? undefined : UNKNOWN_SEQ };
+    return { status: 200, headers, body: stream.body(from) };
+  }
+
+  #open(client: HttpClient, prefix: string): EventStream {
+    const { account } = client.caller;
+    const room = this.#roomFor(account);
+    const word = this.#parts.newWord();
+    const onEnd = () => {
+      if (this.#streams.delete(word)) this.#shares.add(account, -1);
+    };
+    const stream = new EventStream(this.#parts, { client, word, prefix, onEnd });
+    // Only now: what is refused must not end the stream of another client.
+    room?.end();
+    this.#streams.set(word, stream);
+    this.#shares.add(account, 1);
+    return stream;
+  }
+
+  /**
+   * Returns the stream without a reader that has to end for one more: one of that client, or the oldest of
+   * others if there are too many. Throws a {@link Refusal} when the client has its share.
+   */
+  #roomFor(account: string): EventStream | undefined {
+    if (!this.#shares.refusal(account)) return undefined;
+    const unread = [...this.#streams.values()].filter(({ isRead }) => !isRead);
+    const own = unread.find(({ client }) => client.caller.account === account);
+    if (own) return own;
+    const other = this.#shares.isFull ? unread[0] : undefined;
+    // Whether there is room for this client without the other stream.
+    if (other) this.#shares.add(other.client.caller.account, -1);
+    const refusal = this.#shares.refusal(account);
+    if (other) this.#shares.add(other.client.caller.account, 1);
+    if (!refusal) return other;
+    this.#parts.sessions.counts.httpRefused++;
+    throw new Refusal({ code: "LIMIT", message: `Cannot open a stream: ${refusal}` });
+  }
+}
+
+/** Where a reader is of whom no stream knows: no event has this number, so the answer is a resync. */
+const UNKNOWN_SEQ = 999_999_999_999_999;
+
+/** The id of the only watch of the session. */
+const WATCH = 1;
+
+/** A longer event counts as several for `eventReplayMax`, in characters: one may take 10 KB of memory. */
+const EVENT_CHARS = 512;
+
+function weightOf(told: Told): number {
+  return told.type === "resync" ? 1 : Math.ceil(happeningText(told.happening).length / EVENT_CHARS);
+}
+
+/** Who reads a stream, and the last event that it has. */
+interface Position {
+  readonly access: Access;
+  readonly seq: number | undefined;
+}
+
+interface EventStreamOptions {
+  readonly client: HttpClient;
+  /** The id of the stream; it cannot be guessed. */
+  readonly word: string;
+  readonly prefix: string;
+  readonly onEnd: () => void;
+}
+
+/**
+ * One stream: a watch in a separate session, and the connection that reads it now.
+ *
+ * ```text
+ *   open ──▶ READ ◀──▶ UNREAD ──▶ ENDED      [tell, detach; it was not resumed in time]
+ *              └─────────────────▲           [hangUp, end]
+ * ```
+ *
+ * - READ: events go to the reader, and into the replay buffer.
+ * - UNREAD: events go into the replay buffer alone, which drops the oldest ones; a timer runs.
+ * - ENDED: no session, no reader, no timer.
+ *
+ * A slow reader costs no memory: the watch drops events and reports that (`server/session/watches.ts`). One
+ * that does not read at all is disconnected.
+ */
+class EventStream implements SessionListener {
+  readonly client: HttpClient;
+  readonly #parts: HttpParts;
+  readonly #options: EventStreamOptions;
+  readonly #memory: Told[] = [];
+  /** For how many events those of the replay buffer count. */
+  #weight = 0;
+  #session: Session | undefined;
+  #reader: Reader | undefined;
+  /** Answers that wait for their turn to begin. */
+  #comingReaders = 0;
+  #refusal: Refusal | undefined;
+  #lastSeq = 0;
+  /** The timer for the next heartbeat while it is read, and for its end while it is not. */
+  #timer: ReturnType<typeof setTimeout> | undefined;
+
+  /** Starts the watch. Throws a {@link Refusal} when that is impossible. */
+  constructor(parts: HttpParts, options: EventStreamOptions) {
+    this.#parts = parts;
+    this.#options = options;
+    this.client = options.client;
+    const { sessions, turn } = parts;
+    const refusal = sessions.refusal();
+    if (refusal) throw new Refusal(refusal);
+    const { caller: access, profile } = options.client;
+    turn(() => {
+      this.#session = sessions.open(this, profile, { access, transport: "http" });
+      this.#session?.do({ id: WATCH, op: "watch", prefix: options.prefix });
+    });
+    if (!this.#refusal) return;
+    turn(() => this.#session?.end());
+    throw this.#refusal;
+  }
+
+  /** Whether a client may resume it. */
+  isOf(access: Access, prefix: string): boolean {
+    return this.#options.prefix === prefix && this.client.caller.subject === access.subject &&
+      access.allowsBelow("read", prefix);
+  }
+
+  get isRead(): boolean {
+    return this.#reader !== undefined || this.#comingReaders > 0;
+  }
+
+  get unsentBytes(): number {
+    return (this.#reader?.unsentBytes ?? 0) * this.#parts.unsentWeight();
+  }
+
+  /** Returns the body of an answer. The stream counts as read from now on. */
+  body(from: Position): StreamBody {
+    this.#comingReaders++;
+    return (outgoing, setUnsent) => {
+      this.#comingReaders--;
+      this.#tell(new Reader(outgoing, setUnsent), from);
+    };
+  }
+
+  /**
+   * Sends a reader all events after `seq`, past and future; only future ones when undefined. A previous
+   * reader is disconnected. `access` is that of the reader, which may have another access key by now.
+   */
+  #tell(reader: Reader, { access, seq }: Position): void {
+    const { outgoing } = reader;
+    // It has ended since it was asked for. The client asks again.
+    if (!this.#session) return void outgoing.end();
+    // No limit would count what waits for it, however often the stream is resumed.
+    if (this.#reader?.outgoing.writableNeedDrain) this.#reader.outgoing.destroy();
+    this.#stopTelling();
+    const { sessions, turn } = this.#parts;
+    // Earlier events must go into the replay buffer first.
+    turn(() => {
+      if (!this.#session) return;
+      this.#session.access = access;
+      sessions.watches.tellAll(this.#session.id);
+    });
+    this.#reader = reader;
+    outgoing.on("close", () => this.#detach(reader));
+    // The client may have disconnected before.
+    if (outgoing.destroyed) return this.#detach(reader);
+    this.#beatLater(reader);
+    // Not yet the position after the events that follow: the connection may be cut before them.
+    reader.write(openingText({ word: this.#options.word, seq: seq ?? this.#lastSeq }));
+    if (seq === undefined) return;
+    const firstSeq = this.#memory[0]?.seq ?? this.#lastSeq + 1;
+    const isKnown = seq <= this.#lastSeq && seq + 1 >= firstSeq;
+    if (!isKnown) return this.#writeEvent({ type: "resync", seq: this.#lastSeq });
+    for (const told of this.#memory) {
+      const isFull = this.unsentBytes > this.#parts.limits.outputBytesMax;
+      if (isFull) return this.#writeEvent({ type: "resync", seq: this.#lastSeq });
+      const mayRead = told.type === "resync" || access.allows("read", told.happening.name);
+      if (told.seq > seq && mayRead) this.#writeEvent(told);
+    }
+  }
+
+  hear(effect: Effect | WatchEffect): void {
+    if (effect.type === "refused") this.#refusal = new Refusal(effect);
+    if (effect.type !== "event" && effect.type !== "resync") return;
+    this.#lastSeq = effect.seq;
+    this.#memory.push(effect);
+    this.#weight += weightOf(effect);
+    while (this.#weight > this.#parts.limits.eventReplayMax) this.#weight -= weightOf(this.#memory.shift()!);
+    this.#writeEvent(effect);
+  }
+
+  hangUp(reason?: string): void {
+    this.#reader?.write(endText(reason));
+    this.#ended();
+  }
+
+  /** Ends the stream; does nothing when it has ended. */
+  end(): void {
+    const session = this.#session;
+    this.#ended();
+    if (session) this.#parts.turn(() => session.end());
+  }
+
+  #ended(): void {
+    this.#session = undefined;
+    this.#stopTelling();
+    this.#options.onEnd();
+  }
+
+  #writeEvent(told: Told): void {
+    this.#reader?.write(eventText(this.#options.word, told));
+  }
+
+  /**
+   * Sends comments, so that a silent stream stays open, and disconnects a reader that has not read for some
+   * heartbeats.
+   */
+  #beatLater(reader: Reader): void {
+    const { heartbeatMs } = this.#parts.limits;
+    if (heartbeatMs === 0) return;
+    this.#timer = setTimeout(() => {
+      if (reader.unsentBytes === 0) reader.write(HEARTBEAT_TEXT);
+      else if (++reader.idleBeats >= SILENT_BEATS_MAX) return void reader.outgoing.destroy();
+      this.#beatLater(reader);
+    }, heartbeatMs);
+  }
+
+  #detach(reader: Reader): void {
+    if (this.#reader !== reader) return;
+    clearTimeout(this.#timer);
+    this.#reader = undefined;
+    const { eventReplayMs } = this.#parts.limits;
+    if (eventReplayMs === 0) return this.end();
+    this.#timer = setTimeout(() => this.end(), eventReplayMs);
+  }
+
+  #stopTelling(): void {
+    clearTimeout(this.#timer);
+    const reader = this.#reader;
+    this.#reader = undefined;
+    reader?.end();
+  }
+}
+
+/** Writes to a connection only as fast as it reads, which shows whether it reads at all. */
+class Reader {
+  /** Number of heartbeats since it last read something. */
+  idleBeats = 0;
+  #backlog: string[] = [];
+  #backlogBytes = 0;
+  readonly #reportUnsent: () => void;
+
+  constructor(readonly outgoing: ServerResponse, setUnsent: (bytes: number) => void) {
+    this.#reportUnsent = () => setUnsent(outgoing.destroyed ? 0 : this.unsentBytes);
+    outgoing.on("drain", () => {
+      this.idleBeats = 0;
+      const backlog = this.#backlog;
+      this.#backlog = [];
+      this.#backlogBytes = 0;
+      for (const text of backlog) this.write(text);
+    });
+  }
+
+  get unsentBytes(): number {
+    return this.#backlogBytes + this.outgoing.writableLength;
+  }
+
+  write(text: string): void {
+    if (this.outgoing.writableNeedDrain) {
+      this.#backlog.push(text);
+      this.#backlogBytes += Buffer.byteLength(text);
+    } else this.outgoing.write(text, this.#reportUnsent);
+    this.#reportUnsent();
+  }
+
+  end(): void {
+    this.outgoing.end(this.#backlog.join(""));
+  }
+}
+
+/** An event of a stream, with its sequence number. */
+export type Told = Omit<WatchEvent, "session" | "watch"> | Omit<WatchResync, "session" | "watch">;
+
+/** A comment that keeps a silent stream open. */
+export const HEARTBEAT_TEXT = ":\n\n";
+
+/**
+ * Returns the beginning of a stream: the reconnection delay in ms, and the position, in case it ends before
+ * the first event.
+ */
+export function openingText({ word, seq }: { readonly word: string; readonly seq: number }): string {
+  return `retry: 1000\nid: ${word}.${seq}\n\n`;
+}
+
+export function eventText(word: string, told: Told): string {
+  const id = `id: ${word}.${told.seq}`;
+  if (told.type === "resync") return `${id}\nevent: resync\ndata: {"event":"resync"}\n\n`;
+  return `${id}\nevent: ${told.happening.what}\ndata: ${happeningText(told.happening)}\n\n`;
+}
+
+/** Returns the end of a stream: the session was ended for that reason, or the daemon leaves service. */
+export function endText(reason: string | undefined): string {
+  const data = reason === undefined ? { event: "draining" } : { event: "closing", reason };
+  return `event: ${data.event}\ndata: ${JSON.stringify(data)}\n\n`;
+}

@@ -1,0 +1,94 @@
+/**
+ * Errors over HTTP: the status for each code, and problem documents.
+ *
+ * Sources: RFC 9457 (problem details), RFC 9110 section 15 (status codes). Proxies log 499 for a client that
+ * has disconnected.
+ *
+ * @module
+ */
+import { STATUS_CODES } from "node:http";
+import type { ErrorCode } from "../../../client/protocol/codes.ts";
+import type { ErrorBody } from "../../../client/protocol/messages.ts";
+import type { Answer } from "./request.ts";
+
+export const STATUS_OF: Readonly<Record<ErrorCode, number>> = {
+  TIMEOUT: 408,
+  BUSY: 423,
+  CANCELLED: 499,
+  DEADLOCK: 409,
+  NOT_HELD: 404,
+  STALE_TOKEN: 412,
+  DONE: 409,
+  SESSION_GONE: 410,
+  QUEUE_FULL: 429,
+  LIMIT: 429,
+  BAD_REQUEST: 400,
+  UNAUTHENTICATED: 401,
+  DENIED: 403,
+  DRAINING: 503,
+  STORE_UNAVAILABLE: 503,
+  UNSUPPORTED: 501,
+  UNREACHABLE: 503,
+  INTERNAL: 500,
+};
+
+const TITLE_OF: Readonly<Record<number, string | undefined>> = {
+  ...STATUS_CODES,
+  // Its name in RFC 9110; the runtime has an older one.
+  413: "Content Too Large",
+  499: "Client Closed Request",
+};
+
+/** Statuses of HTTP itself. Their code is BAD_REQUEST: the request did not reach the service. */
+export type HttpStatus = 404 | 405 | 406 | 413 | 415 | 426 | 431;
+
+/**
+ * Makes the answer with the problem document for an error. The `type` is the code as a URI that never
+ * changes, the `detail` is for people. `status` is given if HTTP has a special one.
+ *
+ * ```ts
+ * import { equal } from "node:assert/strict";
+ *
+ * const busy = { code: "BUSY", message: "Cannot lock a in EX: held in EX by billing-1" } as const;
+ * equal(problemAnswer(busy).status, 423);
+ * ```
+ */
+export function problemAnswer(
+  { code, message: detail, blockedBy, cycle, done }: ErrorBody,
+  { status: own, headers }: {
+    readonly status?: HttpStatus | undefined;
+    readonly headers?: Answer["headers"];
+  } = {},
+): Answer {
+  const type = `urn:distrilock:error:${code}`;
+  const status = own ?? STATUS_OF[code];
+  return {
+    status,
+    headers: {
+      "content-type": "application/problem+json",
+      "cache-control": "no-store",
+      ...retryAfter(status),
+      ...(status === 401 ? { "www-authenticate": "Bearer" } : {}),
+      ...headers,
+    },
+    body: JSON.stringify({ type, title: TITLE_OF[status], status, detail, code, blockedBy, cycle, done }),
+  };
+}
+
+/** Returns the header that says after how many seconds the client may try again, here or elsewhere. */
+export function retryAfter(status: number): Answer["headers"] {
+  return status === 503 || status === 429 ? { "retry-after": "1" } : {};
+}
+
+/** Refuses a request with a problem document. */
+export class Refusal extends Error {
+  override readonly name = "Refusal";
+
+  constructor(readonly error: ErrorBody, readonly status?: HttpStatus) {
+    super(error.message);
+  }
+}
+
+export function badRequest(message: string, status?: HttpStatus): Refusal {
+  return new Refusal({ code: "BAD_REQUEST", message }, status);
+}

@@ -1,0 +1,122 @@
+/**
+ * `distrilock doctor`: examines the directory or the cluster of a daemon. It takes the options of `serve`, so
+ * that it examines what the daemon would use.
+ *
+ * @module
+ */
+import { dirname } from "node:path";
+import { Words } from "../../client/cli/command.ts";
+import { OUTPUT_OPTION, resultText } from "../../client/cli/output.ts";
+import { errnoName, lockRefused } from "../../ffi/errno.ts";
+import { LOCK_TO_END, LOCK_WRITE } from "../../ffi/file_calls.ts";
+import { Libc } from "../../ffi/libc.ts";
+import { SYSTEM_CLOCK } from "../runtime/clock.ts";
+import { isOfSystem } from "../runtime/system_error.ts";
+import { type Config, configOf, type ReadVariable } from "../config/config.ts";
+import { configOptions } from "../config/options.ts";
+import { examineCluster } from "../store/doctor/etcd.ts";
+import { examineDirectory, examineLedger, type RivalAnswer } from "../store/doctor/directory.ts";
+import { type Finding, findingLines, worstOf } from "../store/doctor/finding.ts";
+
+/**
+ * Runs `doctor`. Resolves to the text to print, and the exit code.
+ *
+ * @throws {UsageError} for an invalid option; also the errors of `Libc.open`.
+ */
+export async function runDoctor(
+  argv: readonly string[],
+  env: ReadVariable,
+): Promise<{ readonly text: string; readonly exitCode: number }> {
+  const options = [OUTPUT_OPTION, ...configOptions()];
+  const words = new Words(argv, { name: "doctor", operands: "", options });
+  const config = configOf(words, env, Deno.readTextFileSync);
+  const { etcd, directory } = config;
+  const findings = etcd ? await examineEtcd(config) : examine(config);
+  const verdict = worstOf(findings);
+  const report = { ...(etcd ? { etcd } : { directory }), verdict, findings };
+  return {
+    text: resultText(words, report, () => findingLines(findings)),
+    exitCode: verdict === "fail" ? 1 : 0,
+  };
+}
+
+async function examineEtcd(config: Config): Promise<readonly Finding[]> {
+  // Only now: to load gRPC takes longer than to examine a directory.
+  const { openCluster } = await import("../store/etcd/open_store.ts");
+  const calls = openCluster(config, config.limits.etcdCallMs);
+  try {
+    return await examineCluster(calls, config.etcdPrefix);
+  } finally {
+    calls.close();
+  }
+}
+
+/** Examines a directory. A missing one is created for the examination, as the daemon would create it. */
+function examine({ directory, limits, libc: path }: Config): readonly Finding[] {
+  using libc = Libc.open(path ?? undefined);
+  const rival = (path: string) => startRival(path, libc.path);
+  const made = makeDirectories(directory);
+  try {
+    const wallMs = SYSTEM_CLOCK.wallMs();
+    const findings = examineDirectory({ calls: libc, directory, limits, wallMs, rival });
+    if (worstOf(findings) !== "fail") findings.push(...examineLedger(libc, directory, wallMs));
+    const text = `${directory} is missing: the daemon will make it`;
+    return made.length > 0 ? [{ check: "directory", verdict: "ok", text }, ...findings] : findings;
+  } finally {
+    for (const path of made) Deno.removeSync(path);
+  }
+}
+
+/**
+ * Creates a directory with its missing parents, and returns them, the innermost first. None when it exists,
+ * or cannot be created: the examination reports which.
+ */
+function makeDirectories(path: string, parents?: readonly string[]): readonly string[] {
+  try {
+    Deno.mkdirSync(path, { mode: 0o700 });
+    return [path, ...parents ?? []];
+  } catch (error) {
+    if (!isOfSystem(error) && !(error instanceof Deno.errors.NotCapable)) throw error;
+    const isDeep = error instanceof Deno.errors.NotFound && !parents && dirname(path) !== path;
+    if (isDeep) return makeDirectories(path, makeDirectories(dirname(path)));
+    for (const parent of parents ?? []) Deno.removeSync(parent);
+    return [];
+  }
+}
+
+/**
+ * Starts a second process that tries to lock a file that this one has locked, and returns its result.
+ * Requests no permission; if one is missing, the result says so.
+ */
+function startRival(path: string, libcPath: string): RivalAnswer {
+  if (Deno.permissions.querySync({ name: "run" }).state !== "granted") {
+    return { told: "nothing", text: "no permission to start another process (--allow-run)" };
+  }
+  const main = new URL("../main.ts", import.meta.url).href;
+  const program = Deno.build.standalone
+    ? []
+    : ["run", "--quiet", "--no-prompt", `--allow-ffi=${libcPath}`, main];
+  const { stdout } = new Deno.Command(Deno.execPath(), {
+    args: [...program, "doctor", "--rival", path, libcPath],
+    stdin: "null",
+    stdout: "piped",
+    stderr: "null",
+  }).outputSync();
+  try {
+    return JSON.parse(new TextDecoder().decode(stdout)) as RivalAnswer;
+  } catch (error) {
+    if (!(error instanceof SyntaxError)) throw error;
+    return { told: "nothing", text: "the other process could not be started" };
+  }
+}
+
+/** Tries to lock a whole file: the work of that second process. */
+export function playRival([path = "", libcPath]: readonly string[]): RivalAnswer {
+  using calls = Libc.open(libcPath);
+  const fd = calls.open(path, "existing");
+  if (fd < 0) return { told: "error", text: `open: ${errnoName(-fd)}` };
+  const answer = calls.tryLock(fd, LOCK_WRITE, 0, LOCK_TO_END);
+  calls.close(fd);
+  if (answer >= 0) return { told: "granted" };
+  return lockRefused(-answer) ? { told: "refused" } : { told: "error", text: errnoName(-answer) };
+}

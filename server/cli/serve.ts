@@ -1,0 +1,295 @@
+/**
+ * Runs the daemon as a program: `distrilock serve`, and `distrilock doctor`, which starts in the same way.
+ *
+ * Exit codes (sysexits.h): 0 after a regular stop, 64 for an invalid flag, 69 when the daemon cannot start,
+ * 70 after an internal error.
+ *
+ * @module
+ */
+import { EXIT_CODES } from "../../client/cli/command.ts";
+import { durationText, printData, tell } from "../../client/cli/output.ts";
+import { SOFTWARE_VERSION } from "../../client/protocol/version.ts";
+import { errnoName } from "../../ffi/errno.ts";
+import { Libc, LibcUnavailableError, unixAddress, UnsupportedPlatformError } from "../../ffi/libc.ts";
+import { SYSTEM_CLOCK } from "../runtime/clock.ts";
+import { LimitsError } from "../runtime/limits.ts";
+import { createLog, LineWriter, type Log, type LogFields, type LogOptions } from "../runtime/log.ts";
+import { isOfSystem, runtimeFault, TlsFilesError } from "../runtime/system_error.ts";
+import { type Config, managedCluster, readConfig } from "../config/config.ts";
+import { Daemon, type DaemonOptions } from "../daemon.ts";
+import { UnfitDirectoryError } from "../store/doctor/directory.ts";
+import { createApp } from "../api/rest/routes.ts";
+import { checkProgram, MemberDirectory } from "../store/etcd/managed/etcd_process.ts";
+import { checkAuthorities, MemberError } from "../store/etcd/managed/managed_cluster.ts";
+import { Member, Peers } from "../store/etcd/managed/member.ts";
+import { type Audit, AuditFile, auditInLog } from "../observe/audit.ts";
+import { loadTracing, type Tracing } from "../observe/tracing.ts";
+import { AccessKeysFileError } from "../session/access_keys.ts";
+import { LedgerError } from "../store/directory/ledger.ts";
+
+/** Exit code after an internal error. */
+const EXIT_BROKEN = 70;
+
+/**
+ * Signals within this many milliseconds count as one. A wrapper such as `deno task` or timeout(1) passes on a
+ * signal that its whole process group has got.
+ */
+export const SAME_SIGNAL_MS = 500;
+
+/**
+ * Runs `distrilock serve` until the daemon has stopped. Resolves to the exit code.
+ *
+ * @throws {UsageError} for an invalid configuration.
+ */
+export async function serve(argv: readonly string[]): Promise<number> {
+  const config = readConfig(argv, readEnvironment, Deno.readTextFileSync);
+  const tracing = await loadTracing(config.metricClasses ?? []);
+  // Listens before the daemon reports that it is ready: a script that waits for that may send a signal at
+  // once.
+  const signals = listenToSignals();
+  return await orTell(async () => {
+    const libc = Libc.open(config.libc ?? undefined);
+    const output = new LineWriter(2, libc, SYSTEM_CLOCK);
+    const write = (line: string) => void output.write(line);
+    const log = isForPeople(config)
+      ? terminalLog(config, write)
+      : createLog({ level: config.logLevel, write, clock: SYSTEM_CLOCK });
+    const onBroken = (error: unknown) => {
+      log.error("daemon.broken", { error });
+      Deno.exit(EXIT_BROKEN);
+    };
+    const warning = runtimeFault();
+    if (warning) log.warn("daemon.old_runtime", { warning });
+    if (argv.some((word) => /^--api-key(=|$)/.test(word))) {
+      const warning = "every user of this host can read --api-key: want DISTRILOCK_API_KEY or --config";
+      log.warn("api_key.exposed", { warning });
+    }
+    const member = await startMember(config, { libc, log, onBroken });
+    const audit = openAudit(config, { log, write, libc });
+    const daemon = await Daemon.start(config, {
+      createApp: tracing ? tracedApp(tracing) : createApp,
+      // Only with a cluster: to load gRPC would slow every start down.
+      ...(config.etcd && { openEtcdStore: (await import("../store/etcd/open_store.ts")).openEtcdStore }),
+      log,
+      audit,
+      onlookers: tracing ? [tracing] : [],
+      onBroken,
+    });
+    audit.record("daemon.start", { version: SOFTWARE_VERSION, pid: Deno.pid });
+    const notify = systemdNotifier(libc, log);
+    let stoppingMs: number | undefined;
+    signals.reload = () => void daemon.reload();
+    signals.stop = (signal) => {
+      const now = SYSTEM_CLOCK.now();
+      notify("STOPPING=1");
+      log.info("daemon.signal", { signal });
+      audit.record("daemon.signal", { signal });
+      if (stoppingMs !== undefined) {
+        // Both a shell and its terminal may send SIGHUP when they are closed.
+        if (signal === "SIGHUP" || now < stoppingMs + SAME_SIGNAL_MS) return;
+        Deno.exit(EXIT_CODES.ok);
+      }
+      stoppingMs = now;
+      void daemon.drain();
+    };
+    // An administrator can drain the daemon as well.
+    await daemon.stopped;
+    await member?.stop();
+    audit.record("daemon.stop", { pid: Deno.pid });
+    await audit.close?.();
+    return EXIT_CODES.ok;
+  });
+}
+
+/**
+ * Runs `distrilock doctor`. Resolves to the exit code.
+ *
+ * @throws {UsageError} for an invalid configuration.
+ */
+export async function doctor(argv: readonly string[]): Promise<number> {
+  return await orTell(async () => {
+    const { runDoctor } = await import("./doctor.ts");
+    const { text, exitCode } = await runDoctor(argv, readEnvironment);
+    await printData(text);
+    return exitCode;
+  });
+}
+
+/** Reports why the daemon cannot start. */
+async function orTell(start: () => Promise<number>): Promise<number> {
+  try {
+    return await start();
+  } catch (error) {
+    if (!isStartError(error)) throw error;
+    tell(error.message);
+    return EXIT_CODES.unreachable;
+  }
+}
+
+/**
+ * Whether the environment caused an error: a port in use, a directory that cannot be created, a missing
+ * library or permission.
+ */
+function isStartError(error: unknown): error is Error {
+  const kinds = [
+    LibcUnavailableError,
+    UnsupportedPlatformError,
+    LedgerError,
+    LimitsError,
+    MemberError,
+    TlsFilesError,
+    AccessKeysFileError,
+    UnfitDirectoryError,
+    Deno.errors.AddrInUse,
+    Deno.errors.AddrNotAvailable,
+    Deno.errors.NotCapable,
+  ];
+  return kinds.some((kind) => error instanceof kind) || isOfSystem(error);
+}
+
+/**
+ * Reads a variable; returns undefined without permission (no `--allow-env`): then only flags and the file
+ * count.
+ */
+function readEnvironment(variable: string): string | undefined {
+  const { state } = Deno.permissions.querySync({ name: "env", variable });
+  return state === "granted" ? Deno.env.get(variable) : undefined;
+}
+
+/**
+ * The handlers of signals. Signals arrive between turns of the event loop, so a handler that is set in the
+ * turn in which the daemon has started misses none.
+ */
+interface Signals {
+  stop: (signal: Deno.Signal) => void;
+  reload: () => void;
+}
+
+function listenToSignals(): Signals {
+  // Without a daemon there is nothing to wait for.
+  const signals: Signals = { stop: () => Deno.exit(EXIT_CODES.ok), reload() {} };
+  for (const signal of ["SIGTERM", "SIGINT"] as const) {
+    Deno.addSignalListener(signal, () => signals.stop(signal));
+  }
+  // At a terminal it means that the terminal was closed. That is checked now, while it is there.
+  const isAtTerminal = Deno.stderr.isTerminal();
+  Deno.addSignalListener("SIGHUP", () => isAtTerminal ? signals.stop("SIGHUP") : signals.reload());
+  return signals;
+}
+
+/**
+ * Tells systemd that the daemon is ready, and then twice per watchdog interval that the event loop runs, also
+ * during a drain. Returns a function that sends further messages. They go through the C library: that starts
+ * no program, and needs no permission except to read the two variables.
+ *
+ * Sources: sd_notify(3), sd_watchdog_enabled(3).
+ */
+function systemdNotifier(calls: Pick<Libc, "sendDatagram">, log: Log): (message: string) => void {
+  const address = unixAddress(readEnvironment("NOTIFY_SOCKET") ?? "");
+  if (address === undefined) return () => {};
+  const notify = (message: string) => {
+    const answer = calls.sendDatagram(address, new TextEncoder().encode(message));
+    if (answer < 0) log.warn("systemd.failed", { message, fault: errnoName(-answer) });
+  };
+  notify("READY=1");
+  const micros = Number(readEnvironment("WATCHDOG_USEC") ?? NaN);
+  if (micros > 0) setInterval(() => notify("WATCHDOG=1"), micros / 2_000);
+  return notify;
+}
+
+/** Whether a person reads the log at a terminal; programs get JSON. */
+function isForPeople({ logLevel }: Config): boolean {
+  return Deno.stderr.isTerminal() && logLevel !== "debug";
+}
+
+/** Makes the log for a terminal: addresses, what a drain waits for, and problems. */
+function terminalLog(config: Config, writeLine: (line: string) => void): Log {
+  const write = (text: string) => text && writeLine(`${text}\n`);
+  return {
+    debug() {},
+    info: (event, fields = {}) => write(newsText(event, fields, config)),
+    warn: (event, fields = {}) => write(`distrilock: warning: ${troubleText(event, fields)}`),
+    error: (event, fields = {}) => write(`distrilock: error: ${troubleText(event, fields)}`),
+  };
+}
+
+function newsText(event: string, fields: LogFields, { tlsCert }: Config): string {
+  if (event === "daemon.draining" && fields.locks) {
+    const patience = durationText(Number(fields.drainTimeoutMs));
+    const locks = fields.locks === 1 ? "1 lock is" : `${fields.locks} locks are`;
+    return `Waiting until ${locks} released, for ${patience} at most. Press Ctrl-C again to stop now.`;
+  }
+  if (event !== "daemon.ready") return "";
+  const { tcp, http, directory, etcd } = fields;
+  const secure = tlsCert === null ? "" : "s";
+  const at = tcp === null ? `ws${secure}://${http}` : `distrilock${secure}://${tcp}`;
+  return [
+    `Serving the locks ${directory === undefined ? `of the cluster ${etcd}` : `in ${directory}`} at ${at}`,
+    // A listener on all addresses has none that a browser could open.
+    ...(http
+      ? [`Web page: http${secure}://${String(http).replace(/^(0\.0\.0\.0|\[::\])/, "localhost")}/`]
+      : []),
+    "Press Ctrl-C to stop.",
+  ].join("\n");
+}
+
+function troubleText(event: string, { check, text, advice, ...fields }: LogFields): string {
+  const { warning, finding = warning } = fields;
+  if (typeof finding === "string") return finding;
+  if (typeof text === "string") return `${check}: ${text}${advice ? `; ${advice}` : ""}`;
+  const words = Object.entries(fields).map(([name, value]) =>
+    `${name}=${JSON.stringify(value instanceof Error ? value.message : value)}`
+  );
+  return [event, ...words].join(" ");
+}
+
+/** Makes an HTTP application whose requests continue the traces that they name. */
+function tracedApp(tracing: Tracing): NonNullable<DaemonOptions["createApp"]> {
+  return (parts) => {
+    const app = createApp(parts);
+    return { answer: (request) => tracing.continue(request.headers, () => app.answer(request)) };
+  };
+}
+
+/** Opens the audit log; if it is part of the log, it is written at every log level. */
+function openAudit(
+  config: Config,
+  { log, write, libc }: Pick<LogOptions, "write"> & { readonly log: Log; readonly libc: Libc },
+): Audit & { reopen?(): void; close?(): Promise<void> } {
+  const clock = SYSTEM_CLOCK;
+  if (config.auditLog === null) {
+    return auditInLog(isForPeople(config) ? log : createLog({ level: "info", write, clock }));
+  }
+  const output = config.auditLog === "-" ? new LineWriter(1, libc, clock) : undefined;
+  return new AuditFile({ path: config.auditLog, output, log, clock });
+}
+
+/**
+ * Starts the configured member of etcd; resolves to undefined when there is none. What it has open is closed
+ * by the end of this process.
+ */
+async function startMember(
+  config: Config,
+  { libc, log, onBroken }: Pick<DaemonOptions, "log" | "onBroken"> & { readonly libc: Libc },
+): Promise<Member | undefined> {
+  const cluster = managedCluster(config);
+  if (!cluster) return undefined;
+  await checkProgram();
+  const { GrpcCalls, GrpcMembership } = await import("../store/etcd/grpc_calls.ts");
+  const { clusterOptions } = await import("../store/etcd/open_store.ts");
+  const options = clusterOptions(config, config.limits.etcdCallMs, log);
+  checkAuthorities(options.tls?.().ca);
+  const [ours, ...others] = options.endpoints as [string, ...string[]];
+  const own = new GrpcCalls({ ...options, endpoints: [ours] });
+  return await Member.start(cluster, {
+    directory: new MemberDirectory(cluster, libc),
+    peers: new Peers(cluster),
+    membership: new GrpcMembership({ ...options, endpoints: others }),
+    async status() {
+      const [said] = await own.status();
+      return said && "version" in said ? said : undefined;
+    },
+    log,
+    onBroken,
+  });
+}

@@ -1,0 +1,160 @@
+/**
+ * A connection between a client and a daemon in the same process: frames are passed on directly.
+ *
+ * ```text
+ *   OPEN ──▶ CLOSING ──▶ GONE
+ * ```
+ *
+ * - OPEN: frames go in both directions.
+ * - CLOSING [close, cut]: one side has closed it; earlier frames of the daemon are still delivered, except
+ *   after a cut.
+ * - GONE [#end]: the connection was removed, and the client was told.
+ *
+ * Each frame is delivered in a microtask or later, so that neither side runs within a turn of the other.
+ * Frames have no length limit: the client could use the memory of this process anyway.
+ *
+ * @module
+ */
+import type { Transport, TransportEvents } from "../../client/transport/transport.ts";
+import { SYSTEM_CLOCK } from "../runtime/clock.ts";
+import type { CloseCode, Conversation, Converse, Wire } from "../api/conversation.ts";
+import { Connection, type Connections } from "./connections.ts";
+
+/** How long a client is served without a turn of the event loop, in milliseconds. */
+const BUSY_MS_MAX = 25;
+
+/** Connects a client in this process; `events` receives the daemon's frames. */
+export function joinInProcess(
+  connections: Connections,
+  converse: Converse,
+  events: TransportEvents,
+): Transport {
+  const connection = new InProcessConnection(connections, converse, events);
+  return { send: (text) => connection.ask(text), close: () => connection.leave() };
+}
+
+class InProcessConnection extends Connection implements Wire {
+  readonly conversation: Conversation;
+  readonly transport = "in-process";
+  readonly peer = "this process";
+  readonly #connections: Connections;
+  readonly #events: TransportEvents;
+  #asked: string[] = [];
+  #written: string[] = [];
+  #pausedAtMs = SYSTEM_CLOCK.now();
+  #isClosing = false;
+  #isEnding = false;
+
+  constructor(connections: Connections, converse: Converse, events: TransportEvents) {
+    super();
+    this.#connections = connections;
+    this.#events = events;
+    this.conversation = converse(this);
+    connections.turn(() => connections.enter(this, connections.refusal));
+  }
+
+  /** Frames are delivered when the turn ends, so none waits for the client. */
+  get unsentBytes(): number {
+    return 0;
+  }
+
+  /** Handles a frame of the client. */
+  ask(frame: string): void {
+    if (this.#isClosing) return;
+    if (this.#asked.length === 0) {
+      void this.#pause().then(() => this.#connections.turn(() => this.#receive()));
+    }
+    this.#asked.push(frame);
+  }
+
+  /** Closes the connection for the client. */
+  leave(): void {
+    queueMicrotask(() => this.#connections.turn(() => this.cut()));
+  }
+
+  send(frame: string): void {
+    if (this.#isClosing) return;
+    if (this.#written.length === 0) this.#connections.hasToSend(this);
+    this.#written.push(frame);
+  }
+
+  async answer(work: () => void): Promise<void> {
+    await this.#connections.serve(this, work);
+  }
+
+  inTurns(work: () => boolean): Promise<void> {
+    return this.#connections.serveAll(this, work);
+  }
+
+  close(_code: CloseCode): void {
+    if (this.#isClosing) return;
+    this.#isClosing = true;
+    this.#connections.hasToSend(this);
+  }
+
+  closeLater(frame: string, code: CloseCode): void {
+    // No delay: guessing access keys within the same process is no threat.
+    this.send(frame);
+    this.close(code);
+  }
+
+  flush(): void {
+    this.#connections.commit();
+    this.pulse.hasWritten = true;
+    const written = this.#written;
+    this.#written = [];
+    if (written.length > 0) {
+      queueMicrotask(() => {
+        for (const frame of written) this.#events.onMessage(frame);
+      });
+    }
+    if (this.#isClosing) this.#end();
+  }
+
+  cut(): void {
+    this.#isClosing = true;
+    this.#written = [];
+    this.#end();
+  }
+
+  /** A loop that awaits only microtasks would keep out all timers, also those that renew its locks. */
+  #pause(): Promise<void> {
+    if (SYSTEM_CLOCK.now() - this.#pausedAtMs <= BUSY_MS_MAX) return Promise.resolve();
+    return new Promise((resolve) => {
+      // No timer: the tests of a program may fake those.
+      const { port1, port2 } = new MessageChannel();
+      port1.onmessage = () => {
+        port1.close();
+        port2.close();
+        this.#pausedAtMs = SYSTEM_CLOCK.now();
+        resolve();
+      };
+      port2.postMessage(0);
+    });
+  }
+
+  #receive(): void {
+    const asked = this.#asked;
+    this.#asked = [];
+    for (const [index, frame] of asked.entries()) {
+      if (this.#isClosing) return;
+      const { backlog } = this.conversation;
+      if (backlog) {
+        this.#asked = asked.slice(index);
+        return void backlog.then(() => this.#connections.turn(() => this.#receive()));
+      }
+      this.conversation.receive(frame);
+      this.#connections.heard(this);
+    }
+  }
+
+  #end(): void {
+    if (this.#isEnding) return;
+    this.#isEnding = true;
+    this.#connections.leave(this);
+    queueMicrotask(() => {
+      this.#connections.turn(() => this.#connections.gone(this));
+      this.#events.onClose(undefined);
+    });
+  }
+}

@@ -1,0 +1,702 @@
+// The command line as processes, through two daemons on one directory.
+import { deepEqual, doesNotMatch, equal, match, ok } from "node:assert/strict";
+import { userInfo } from "node:os";
+import { allProcesses, familyOf, send } from "../../client/cli/child.ts";
+import { type Client, connect } from "../../client/mod.ts";
+import { LINE_BYTES, writeLine } from "../../server/store/directory/record.ts";
+import { type Command, commandWords, runCommand, startCommand } from "../support/command.ts";
+import {
+  type DaemonProcess,
+  locksOfVisitors,
+  startDaemonProcess,
+  temporaryDirectory,
+} from "../support/daemon.ts";
+import { eventually, NEVER_MS, within } from "../support/eventually.ts";
+import { freePorts } from "../support/ports.ts";
+
+interface Stage {
+  readonly a: DaemonProcess;
+  readonly b: DaemonProcess;
+  /** Their directory. */
+  readonly path: string;
+  /** A client of daemon A. */
+  readonly client: Client;
+  /** Starts `distrilock lock job …` at a daemon. */
+  lock(daemon: DaemonProcess, ...words: readonly string[]): Command;
+}
+
+function scene(name: string, play: (stage: Stage) => Promise<void>): void {
+  Deno.test(name, async () => {
+    using directory = temporaryDirectory();
+    await using stack = new AsyncDisposableStack();
+    const [a, b] = await Promise.all([1, 2].map(() => startDaemonProcess(directory.path)));
+    for (const daemon of [a, b]) stack.use(daemon);
+    const client = stack.use(await connect(a!.url));
+    const lock = ({ url }: DaemonProcess, ...words: readonly string[]) =>
+      stack.use(startCommand(url, ["lock", "job", ...words]));
+    await play({ a: a!, b: b!, path: directory.path, client, lock });
+  });
+}
+
+/** Something for a shell to do for a while: it ends by itself when a test fails that should have ended it. */
+const LOOP = "for i in $(seq 600); do sleep 0.02; done";
+
+/** Waits for a line that the command of a run printed. */
+async function printed(command: Command, line: string): Promise<void> {
+  await eventually(`${line} in the output`, () => command.output.split("\n").includes(line));
+}
+
+async function codeOf(command: Command): Promise<number> {
+  return (await within("the end of the command", command.status)).code;
+}
+
+scene("lock finds its command without PATH, and sets none", async ({ a }) => {
+  const before = ["env", "--default-signal", "-u", "PATH"];
+  const { code, output, errors } = await runCommand(a.url, ["lock", "free", "--", "env"], { before });
+  deepEqual([code, /^DISTRILOCK_NAME=free$/m.test(output), /^PATH=/m.test(output)], [0, true, false], errors);
+});
+
+scene("lock ends as its command does, and with its own codes otherwise", async ({ a, b, client }) => {
+  await using _held = await client.acquire("held");
+  const cases: readonly (readonly [words: string, code: number])[] = [
+    ["lock free -- true", 0],
+    ["lock free -- sh -c 'exit 7'", 7],
+    ["lock free -- sh -c 'kill -TERM $$'", 143],
+    ["lock free -m shared --reason why -- true", 0],
+    ["lock held -m NL -n -- true", 0],
+    ["lock held -n -- echo no", 75],
+    ["lock held -w 50ms -- echo no", 75],
+    ["lock held -n -E 3 -- echo no", 3],
+    ["lock free -- /nowhere/to/be/found", 127],
+    ["lock free -- /dev/null", 126],
+    ["lock", 64],
+    ["lock free", 64],
+    ["lock free -m X -- echo no", 64],
+    ["lock free -w soon -- echo no", 64],
+    ["lock ../free -- echo no", 64],
+    ["lock free echo no", 64],
+    ["lock free --steal -- echo no", 64],
+    ["dance", 64],
+    ["ls --server http://127.0.0.1/", 64],
+    ["lock free --server distrilock://127.0.0.1:1 --connect-timeout 1s -- echo no", 69],
+    ["who held", 0],
+    ["--version", 0],
+    ["lock --help", 0],
+  ];
+  // Tests in the background inherit ignored signals: then a shell starts the command, and tells its faults.
+  const before = ["env", "--default-signal"];
+  for (const [index, [words, wanted]] of cases.entries()) {
+    const { code, output, errors } = await runCommand(index % 2 ? a.url : b.url, wordsOf(words), { before });
+    equal(code, wanted, `${words}: ${errors}`);
+    if (wanted === 0 || wanted === 7 || wanted === 143) continue;
+    equal(output, "", words);
+    match(errors, /^distrilock: \S/, `${words}: ${errors}`);
+  }
+  equal((await client.who("free")).heldCount + (await client.who("free")).waitingCount, 0);
+  ok(await client.tryAcquire("free"), "nothing is left of all these");
+});
+
+/** The words of a line, with '…' around those that have blanks. */
+function wordsOf(line: string): string[] {
+  return [...line.matchAll(/'([^']*)'|(\S+)/g)].map(([, quoted, plain]) => quoted ?? plain ?? "");
+}
+
+scene("lock tells its command about the lock, and passes its input on", async ({ a, client }) => {
+  const script =
+    'echo "$DISTRILOCK_NAME $DISTRILOCK_MODE"; echo "$DISTRILOCK_TOKEN"; echo "$DISTRILOCK_SESSION"; cat';
+  // As in many containers.
+  const environment = { USER: "", LOGNAME: "" };
+  await using command = startCommand(a.url, ["lock", "job", "-m", "update", "--", "sh", "-c", script], {
+    environment,
+  });
+  const [held] = await eventually("the lock", async () => {
+    const { held } = await client.who("job");
+    return held.length > 0 && held;
+  });
+  await command.feed("line one\nline two without end");
+  equal(await codeOf(command), 0);
+  deepEqual(command.output.split("\n"), [
+    "job PW",
+    String(held?.token),
+    held?.session,
+    "line one",
+    "line two without end",
+  ]);
+  deepEqual([held?.mode, held?.reason, held?.client?.name], ["PW", "sh", userInfo().username]);
+  equal((await client.who("job")).heldCount, 0);
+});
+
+scene("words and variables that are not UTF-8 reach the command as they are", async ({ a }) => {
+  // No runtime can start a program with such words: a shell adds the last one. It drops names with a dot.
+  const before = [
+    "sh",
+    "-c",
+    `ODD=$(printf 'a\\351\\n\\200.'); export ODD; exec env dotted.name=1 "$@" "$(printf 'caf\\351.txt')"`,
+    "sh",
+  ];
+  const script =
+    `tr '\\0' '\\n' </proc/$$/environ | grep dotted; shift 4000; printf "%s|%s|%s" "$ODD" "$1" "$2" | od -An -tx1`;
+  // More than a single word can have, as xargs gives it.
+  const many = Array.from({ length: 4_000 }, (_, index) => `somebody's "file" no. ${index} (copy).txt`);
+  const words = ["lock", "job", "--", "sh", "-c", script, "sh", ...many, "é\n"];
+  await using command = startCommand(a.url, words, { before });
+  equal(await codeOf(command), 0);
+  equal(
+    command.output.replaceAll(/\s+/g, " "),
+    "dotted.name=1 61 e9 0a 80 2e 7c c3 a9 0a 7c 63 61 66 e9 2e 74 78 74 ",
+  );
+});
+
+scene("a second lock waits for the first one, at another daemon", async ({ a, b, client, lock }) => {
+  const script = ["--", "sh", "-c", 'echo "got $DISTRILOCK_TOKEN"; cat'];
+  const first = lock(a, ...script);
+  await eventually("the first has it", () => first.output.startsWith("got "));
+  const second = lock(b, ...script);
+  await using clientOfB = await connect(b.url);
+  await eventually("the second waits", async () => (await clientOfB.who("job")).waitingCount === 1);
+  equal(second.output, "");
+  equal((await client.who("job")).heldCount, 1);
+  await first.feed("bye\n");
+  equal(await codeOf(first), 0);
+  await eventually("the second has it", () => second.output.startsWith("got "));
+  const [one, other] = [first, second].map(({ output }) => Number(/\d+/.exec(output)?.[0]));
+  ok(one! < other!, "its token is greater");
+  await second.feed("");
+  equal(await codeOf(second), 0);
+});
+
+scene("lock says who is in the way, unless it is to be quiet", async ({ a, client, lock }) => {
+  const held = await client.acquire("job", { reason: "rebill" });
+  const [waiting, quiet] = [lock(a, "--", "true"), lock(a, "--quiet", "--", "true")];
+  await eventually("both wait", async () => (await client.who("job")).waitingCount === 2);
+  await eventually("it is told", () => waiting.errors !== "");
+  match(waiting.errors, /^distrilock: waiting for job, held by .* for \ds \(rebill\)\n$/);
+  await using inner = startCommand(a.url, ["lock", "job", "--", "true"], {
+    environment: { DISTRILOCK_SESSION: client.session },
+  });
+  await eventually("it is told", () => inner.errors !== "");
+  match(inner.errors, / \(rebill\), the lock of a command around this one: a deadlock\n$/);
+  // The first in the queue of a free name waits for another name, too.
+  await using _site = await client.acquire("site");
+  await using first = startCommand(a.url, ["lock", "deploy", "site", "--reason", "release7", "--", "true"]);
+  await eventually("it waits", async () => (await client.who("deploy")).waitingCount === 1);
+  await using behind = startCommand(a.url, ["lock", "deploy", "--", "true"]);
+  await eventually("both are told", () => behind.errors !== "" && first.errors !== "");
+  match(
+    behind.errors,
+    /^distrilock: waiting for deploy, behind .*, which has waited for \ds \(release7\)\n$/,
+  );
+  match(first.errors, /^distrilock: waiting for site, held by /);
+  // Nobody has to hear of a loss that counts as a success: cron would mail it.
+  const losers = [
+    lock(a, "-n", "-E", "0", "--", "false"),
+    lock(a, "-qn", "--", "false"),
+    lock(a, "-n", "--", "false"),
+  ];
+  deepEqual(await Promise.all(losers.map(codeOf)), [0, 75, 75]);
+  deepEqual(losers.map(({ errors }) => errors === ""), [true, true, false]);
+  // But of a command that can never run, since the daemon allows no such time.
+  const never = lock(a, "-qn", "-E", "0", "--at-least", "2h", "--", "true");
+  equal(await codeOf(never), 69);
+  match(never.errors, /^distrilock: Cannot keep a name for /);
+  await held.release();
+  deepEqual(await Promise.all([waiting, quiet].map(codeOf)), [0, 0]);
+  equal(quiet.errors, "");
+});
+
+Deno.test("lock tells that the queue is full: with -E 0, too, and with another code than a lock that is held", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path, [
+    "--queue-length-max",
+    "1",
+    "--waiters-per-session-max",
+    "1",
+  ]);
+  await using client = await connect(daemon.url);
+  await using _held = await client.acquire("job");
+  await using _waiting = startCommand(daemon.url, ["lock", "job", "--", "true"]);
+  await eventually("the wait", async () => (await client.who("job")).waitingCount === 1);
+  const { code, errors } = await runCommand(daemon.url, ["lock", "job", "-E", "0", "--", "false"]);
+  equal(code, 69);
+  match(errors, /^distrilock: Cannot /);
+  equal((await runCommand(daemon.url, ["lock", "job", "-n", "-E", "0", "--", "false"])).code, 0);
+});
+
+scene(
+  "the command of a lock that is broken ends, and lock says why it was broken",
+  async ({ a, client, lock }) => {
+    const command = lock(a, "--", "sh", "-c", `echo ready; ${LOOP}`);
+    await printed(command, "ready");
+    const { held: [holder] } = await client.who("job");
+    await client.break("job", { token: holder!.token!, reason: "app3 burnt down" });
+    equal(await codeOf(command), 76);
+    match(command.errors, /^distrilock: Cannot keep job: an administrator broke it: app3 burnt down, ending/);
+  },
+);
+
+scene("lock hands its lock on when it is killed", async ({ a, b, lock }) => {
+  const first = lock(a, "--grace", "0", "--", "sh", "-c", "echo ready; exec cat");
+  await printed(first, "ready");
+  const second = lock(b, "--", "echo", "mine");
+  await using clientOfB = await connect(b.url);
+  await eventually("the second waits", async () => (await clientOfB.who("job")).waitingCount === 1);
+  first.kill("SIGKILL");
+  equal(await codeOf(second), 0);
+  equal(second.output, "mine\n");
+});
+
+scene("signals go to the command, and its end decides", async ({ a, client, lock }) => {
+  const script = `trap 'echo usr1' USR1; trap 'echo hup' HUP; trap 'exit 9' TERM; echo ready; ${LOOP}`;
+  const command = lock(a, "--", "sh", "-c", script);
+  await printed(command, "ready");
+  for (const [signal, line] of [["SIGUSR1", "usr1"], ["SIGHUP", "hup"]] as const) {
+    command.kill(signal);
+    await printed(command, line);
+  }
+  equal((await client.who("job")).heldCount, 1);
+  command.kill("SIGTERM");
+  equal(await codeOf(command), 9);
+  equal((await client.who("job")).heldCount, 0);
+});
+
+function unitOf(command: Command) {
+  return familyOf(allProcesses() ?? [], ({ pid }) => pid === command.pid);
+}
+
+/** Signals as systemd does: the main process first, then all that is in its control group. */
+function signalUnit(command: Command, signal: NodeJS.Signals): void {
+  for (const { pid } of unitOf(command)) send(pid, signal);
+}
+
+scene("a signal for all processes of a unit reaches the command once", async ({ a, lock }) => {
+  const script = `count=0; trap 'count=$((count + 1)); echo "term $count"' TERM; trap 'exit $count' USR1
+    echo ready; while :; do sleep 0.02 & wait $!; done`;
+  const command = lock(a, "--", "bash", "-c", script);
+  await printed(command, "ready");
+  signalUnit(command, "SIGTERM");
+  await printed(command, "term 1");
+  command.kill("SIGUSR1");
+  equal(await codeOf(command), 1);
+  equal(command.output, "ready\nterm 1\n");
+});
+
+for (const whom of ["lock alone", "all processes"]) {
+  scene(
+    `[I-13] a signal for ${whom} ends a shell, and its step keeps the lock to clean up`,
+    async (stage) => {
+      const step = "trap 'echo asked; read line; exit' TERM; echo ready; read line";
+      const command = stage.lock(stage.a, "--", "sh", "-c", 'sh -c "$0"; echo next', step);
+      await printed(command, "ready");
+      if (whom === "lock alone") command.kill("SIGTERM");
+      else signalUnit(command, "SIGTERM");
+      await eventually("it says why it waits", () => /waiting for its processes \d+:/.test(command.errors));
+      equal((await stage.client.who("job")).heldCount, 1);
+      await command.feed("\n");
+      equal(await codeOf(command), 143);
+      equal(command.output, "ready\nasked\n");
+    },
+  );
+}
+
+scene(
+  "a signal that ends a shell leaves what that has put in the background",
+  async ({ a, client, lock }) => {
+    const server = "echo ready; head -n 1 <&3";
+    for (const [start, signal] of [["setsid", "SIGTERM"], ["nohup", "SIGHUP"]] as const) {
+      const command = lock(a, "--", "sh", "-c", `exec 3<&0; ${start} sh -c "$0" & wait`, server);
+      await printed(command, "ready");
+      command.kill(signal);
+      await eventually("it is released", async () => (await client.who("job")).heldCount === 0);
+      await command.feed("alive\n");
+      await printed(command, "alive");
+    }
+  },
+);
+
+scene("a command with a handler decides what its steps get, until the next signal", async ({ a, lock }) => {
+  // The step is stopped, too.
+  const step = "trap 'echo asked; exit' TERM; echo ready; kill -STOP $$";
+  const script = `trap 'exit 143' TERM; sh -c "$0" & wait`;
+  const command = lock(a, "--", "sh", "-c", script, step);
+  await printed(command, "ready");
+  command.kill("SIGTERM");
+  await eventually("it says why it waits", () => command.errors.includes("waiting for its processes"));
+  equal(command.output, "ready\n");
+  command.kill("SIGTERM");
+  equal(await codeOf(command), 143);
+  equal(command.output, "ready\nasked\n");
+});
+
+scene("[I-13] a step that ignores signals while it cleans up keeps the lock", async ({ a, client, lock }) => {
+  const step = `trap 'trap "" HUP; read line; exit' HUP; echo ready; read line`;
+  const command = lock(a, "--", "sh", "-c", `sh -c 'sh -c "$0"; :' "$0"; :`, step);
+  await printed(command, "ready");
+  command.kill("SIGHUP");
+  await eventually("it says why it waits", () => command.errors.includes("waiting for its processes"));
+  equal((await client.who("job")).heldCount, 1);
+});
+
+scene(
+  "a signal for the group of lock, as of timeout(1), reaches the running step, too",
+  async ({ a, lock }) => {
+    const script = "trap 'echo cleaned; exit 3' TERM; sh -c 'echo ready; kill -STOP $$; exec cat'; echo next";
+    const command = lock(a, "--", "sh", "-c", script);
+    await printed(command, "ready");
+    send(-command.pid, "SIGTERM");
+    equal(await codeOf(command), 3);
+    equal(command.output, "ready\ncleaned\n");
+  },
+);
+
+scene("lock passes signals on when it goes on alone after a stop of its group", async ({ a, lock }) => {
+  const command = lock(a, "--", "sh", "-c", "echo ready; exec cat");
+  await printed(command, "ready");
+  send(-command.pid, "SIGSTOP");
+  for (const signal of ["SIGCONT", "SIGTERM"] as const) command.kill(signal);
+  equal(await codeOf(command), 143);
+});
+
+for (const trouble of ["after a HUP for all processes", "with a PATH that has no tools"]) {
+  scene(`[I-13] the guard ends the command of a lock that is stopped, ${trouble}`, async ({ a }) => {
+    const script = "trap '' HUP; trap 'echo asked; exit' TERM; echo ready; read line";
+    const environment = trouble.includes("PATH") ? { PATH: "/nowhere" } : {};
+    const words = ["lock", "job", "--grace", "4", "--", "/bin/sh", "-c", script];
+    await using command = startCommand(a.url, words, { environment });
+    await printed(command, "ready");
+    await eventually("the guard waits", () => unitOf(command).some(({ program }) => program === "timeout"));
+    if (trouble.includes("HUP")) signalUnit(command, "SIGHUP");
+    command.kill("SIGSTOP");
+    await printed(command, "asked");
+  });
+}
+
+scene("lead starts a command again that a HUP for it alone has ended", async ({ a }) => {
+  await using command = startCommand(a.url, ["lead", "job", "--", "sh", "-c", "echo ran; exit 129"]);
+  await eventually("it ran twice", () => command.output.startsWith("ran\nran\n"));
+});
+
+scene("a signal ends the wait, and nothing is left of it", async ({ a, client, lock }) => {
+  const held = await client.acquire("job");
+  for (const [signal, code] of [["SIGINT", 130], ["SIGTERM", 143]] as const) {
+    const command = lock(a, "--", "echo", "no");
+    await eventually("it waits", async () => (await client.who("job")).waitingCount === 1);
+    command.kill(signal);
+    equal(await codeOf(command), code);
+    equal(command.output, "");
+    equal((await client.who("job")).waitingCount, 0);
+  }
+  await held.release();
+  equal((await client.who("job")).heldCount, 0);
+});
+
+scene(
+  "[I-13] a command is asked to end once, also when lock goes on while its guard ends it",
+  async ({ a, lock }) => {
+    const script = `trap 'echo asked' TERM; echo ready; ${LOOP}`;
+    const command = lock(a, "--grace", "6s", "--kill-after", "3s", "--", "sh", "-c", script);
+    await printed(command, "ready");
+    command.kill("SIGSTOP");
+    await printed(command, "asked");
+    command.kill("SIGCONT");
+    equal(await codeOf(command), 76);
+    equal(command.output, "ready\nasked\n");
+  },
+);
+
+scene(
+  "[I-13] lock that goes on releases only when its guard has ended the orphans",
+  async ({ a, b, lock }) => {
+    const orphan = `trap 'echo asked; sleep 1; date +%s%3N; exit' TERM; echo ready; ${LOOP}`;
+    const words = ["sh", "-c", 'env -i setsid sh -c "$0" & wait', orphan];
+    const command = lock(a, "--grace", "6s", "--kill-after", "3s", "--", ...words);
+    await printed(command, "ready");
+    await using heir = await connect(b.url);
+    const inherited = heir.acquire("job").then(() => Date.now());
+    command.kill("SIGSTOP");
+    await printed(command, "asked");
+    command.kill("SIGCONT");
+    equal(await codeOf(command), 76);
+    const [, lastMs] = /asked\n(\d+)/.exec(command.output) ?? [];
+    ok(Number(lastMs) <= await inherited, command.output);
+  },
+);
+
+scene("[I-13] the guard ends what is started just before its KILL", async ({ a, lock }) => {
+  const script = `trap 'env -i setsid sh -c "sleep 5; echo left"' TERM; echo ready; ${LOOP}`;
+  const command = lock(a, "--kill-after", "900ms", "--", "sh", "-c", script);
+  await printed(command, "ready");
+  command.kill("SIGKILL");
+  await codeOf(command);
+  equal(command.output, "ready\n");
+});
+
+scene("a command under two locks is told of the inner one only", async ({ a }) => {
+  const inner = commandWords(["lock", "inner", "--", "sh", "-c", "env | grep ^DISTRILOCK"]);
+  const outer = ["lock", "outer", "--slots", "2", "--max-hold", "1h", "--", ...inner];
+  const { output } = await runCommand(a.url, outer);
+  match(output, /^DISTRILOCK_NAME=inner$/m);
+  doesNotMatch(output, /^DISTRILOCK_(SLOT|EXPIRES)=/m);
+});
+
+scene("a command under two locks is asked to end once by the guard of the outer one", async ({ a, lock }) => {
+  const script = `trap 'echo asked; left=25' TERM; echo ready; left=600
+    while [ $left -gt 0 ]; do sleep 0.02; left=$((left - 1)); done`;
+  const command = lock(a, "--", ...commandWords(["lock", "inner", "--", "sh", "-c", script]));
+  await printed(command, "ready");
+  command.kill("SIGKILL");
+  await codeOf(command);
+  equal(command.output, "ready\nasked\n");
+});
+
+scene("[I-13] a lock that is lost ends its command: asked first, then by force", async ({ a, b, lock }) => {
+  const script = (
+    onTerm: string,
+  ) => ["sh", "-c", `trap '${onTerm}' TERM; echo ready; ${LOOP}`];
+  const polite = lock(a, "-m", "CR", "--grace", "3s", "--", ...script("echo tidy; exit 5"));
+  const stubborn = lock(
+    a,
+    "-m",
+    "CR",
+    "--grace",
+    "3s",
+    "--kill-after",
+    "200ms",
+    "--",
+    ...script("echo never"),
+  );
+  const brief = lock(a, "-m", "CR", "--grace", "3s", "--on-lost", "kill", "--", ...script("echo never"));
+  const careless = lock(
+    a,
+    "-m",
+    "CR",
+    "--grace",
+    "3s",
+    "--on-lost",
+    "ignore",
+    "--",
+    "sh",
+    "-c",
+    "echo ready; cat; exit 4",
+  );
+  const all = [polite, stubborn, brief, careless];
+  for (const command of all) await printed(command, "ready");
+  a.kill("SIGKILL");
+  deepEqual(await Promise.all([polite, stubborn, brief].map(codeOf)), [76, 76, 76]);
+  deepEqual(all.map(({ output }) => output), ["ready\ntidy\n", "ready\nnever\n", "ready\n", "ready\n"]);
+  for (const { errors } of [polite, stubborn, brief]) {
+    match(errors, /^distrilock: Cannot .*ending the command$/m);
+  }
+  await eventually("it is told", () => careless.errors.includes("distrilock: Cannot keep job: "));
+  await careless.feed("");
+  equal(await codeOf(careless), 4);
+  // Nobody tells the other daemon that they are gone: for their grace it keeps out what did not get on with
+  // them.
+  equal(await codeOf(lock(b, "-n", "--", "true")), 75);
+  equal(await codeOf(lock(b, "-n", "-m", "PW", "--", "true")), 0);
+});
+
+scene("ls and who tell who holds and who waits", async ({ a, b, client, lock }) => {
+  const lines = async (server: string, ...words: string[]) => {
+    const { code, output } = await runCommand(server, words);
+    equal(code, 0);
+    return output.split("\n").slice(0, -1).map((line) => line.split(/  +/).slice(0, 3).join(" "));
+  };
+  deepEqual(await lines(a.url, "ls"), []);
+  const held = await client.acquire("job", { reason: "because" });
+  const waiting = lock(a, "-m", "PR", "--", "true");
+  await eventually("it waits", async () => (await client.who("job")).waitingCount === 1);
+  for (const words of [["ls"], ["ls", "jo"], ["who", "job"]]) {
+    deepEqual(await lines(a.webSocketUrl, ...words), ["NAME STATE MODE", "job held EX", "job waiting PR"]);
+  }
+  deepEqual(await lines(a.url, "ls", "other"), []);
+  deepEqual((await lines(b.url, "who", "job")).slice(1), ["job held EX"]);
+  await held.release();
+  equal(await codeOf(waiting), 0);
+});
+
+Deno.test("each command waits for a daemon that is started anew", async () => {
+  using directory = temporaryDirectory();
+  // Who comes to this port has tried once before there is a daemon.
+  const early = Deno.listen({ hostname: "127.0.0.1", port: 0 });
+  const { port } = early.addr as Deno.NetAddr;
+  await using stack = new AsyncDisposableStack();
+  const lines = [["lock", "job", "--", "true"], ["who", "job"], ["status"], ["sessions"], ["ls"]];
+  const commands = lines.map((words) =>
+    stack.use(
+      startCommand(`distrilock://127.0.0.1:${port}`, [
+        words[0]!,
+        "--connect-timeout",
+        "1m",
+        ...words.slice(1),
+      ]),
+    )
+  );
+  for (const _command of commands) (await early.accept()).close();
+  early.close();
+  stack.use(await startDaemonProcess(directory.path, ["--address", `127.0.0.1:${port}`]));
+  const codes = await Promise.all(
+    commands.map(async ({ status }) => (await within("its end", status, 60_000)).code),
+  );
+  deepEqual(codes, lines.map(() => 0), commands.map(({ errors }) => errors).join(""));
+});
+
+Deno.test("--help of the whole program misses no command, and follows every word", async () => {
+  const { output } = await runCommand("", ["--help"]);
+  for (const name of ["serve", "doctor", "access-key", "lock"]) match(output, new RegExp(`^  ${name} `, "m"));
+  doesNotMatch(output, /client alone/);
+  for (
+    const words of [
+      "serve",
+      "doctor",
+      "access-key",
+      "access-key new",
+      "access-key hash",
+      "lock",
+      "completion",
+    ]
+  ) {
+    const { code, output } = await runCommand("", [...words.split(" "), "--help"]);
+    deepEqual([code, output.startsWith("Usage: distrilock ")], [0, true], words);
+    // A command to copy stays in one line.
+    const long = output.split("\n").filter((line) => line.length > 80 && !line.startsWith("  distrilock "));
+    deepEqual(long, [], words);
+  }
+  const [one, other] = await Promise.all(
+    [["serve", "--help"], ["help", "serve"]].map((words) => runCommand("", words)),
+  );
+  equal(one!.output, other!.output);
+});
+
+scene("lock --slots lets several run, and tells each which slot it has", async ({ a, client }) => {
+  await using stack = new AsyncDisposableStack();
+  const script = `echo "slot $DISTRILOCK_SLOT"; ${LOOP}`;
+  const commands = [1, 2, 3].map(() =>
+    stack.use(startCommand(a.url, ["lock", "api", "--slots", "2", "--", "sh", "-c", script]))
+  );
+  await eventually("two that run, and one that waits", async () => {
+    const { slots, heldCount, waitingCount } = await client.who("api");
+    return slots === 2 && heldCount === 2 && waitingCount === 1;
+  });
+  const slots = () => commands.flatMap(({ output }) => /slot (\d)/.exec(output)?.[1] ?? []).sort().join();
+  await eventually("both slots", () => slots() === "0,1");
+  commands.find(({ output }) => output.includes("slot 1"))!.kill("SIGTERM");
+  await eventually("the third has the slot that is free", () => slots() === "0,1,1");
+});
+
+scene(
+  "lock tells which daemon shares nothing with that of its lock, and suspects no other one",
+  async ({ a, b, path }) => {
+    using directory = temporaryDirectory();
+    await using stranger = await startDaemonProcess(directory.path);
+    await using client = await connect(stranger.url);
+    // Daemons that start in the same second can give the same token. Here they always do.
+    const record = new Uint8Array(LINE_BYTES);
+    writeLine(record, 0, { letter: "T", number: 2 ** 50, mode: "NL", origin: "f" });
+    for (const each of [path, directory.path]) Deno.writeFileSync(`${each}/taken.lck`, record);
+    await using _taken = await client.acquire("taken");
+    const down = "distrilock://127.0.0.1:1";
+    const servers = [a, b, stranger].map(({ url }) => url).concat(down).join();
+    await using stack = new AsyncDisposableStack();
+    const commands = ["free", "taken", "readers -m CR", "tree/path --tree", "slots --slots 2"].map((words) =>
+      stack.use(startCommand(servers, ["lock", ...words.split(" "), "--", "cat"]))
+    );
+    for (const command of commands) await eventually("a warning", () => command.errors.endsWith("\n"));
+    equal(await locksOfVisitors(b, commands.length), 0);
+    for (const command of commands) {
+      await command.feed("");
+      equal(await codeOf(command), 0);
+      equal(
+        command.errors,
+        `distrilock: ${stranger.url} does not know of this lock, and would give it to others: ` +
+          "name only daemons that share a directory or an etcd cluster\n",
+      );
+    }
+  },
+);
+
+interface ModuleGraph {
+  readonly roots: readonly string[];
+  readonly modules: readonly {
+    readonly specifier: string;
+    readonly dependencies?: readonly {
+      readonly code?: { readonly specifier: string };
+      readonly isDynamic?: true;
+    }[];
+  }[];
+}
+
+/** Returns the modules that are loaded before a module of `server/` runs, itself first. */
+async function loadedBy(path: string): Promise<string[]> {
+  const args = ["info", "--json", new URL(`../../server/${path}`, import.meta.url).href];
+  const { stdout } = await new Deno.Command(Deno.execPath(), { args }).output();
+  const graph: ModuleGraph = JSON.parse(new TextDecoder().decode(stdout));
+  const modules = new Map(graph.modules.map(({ specifier, dependencies = [] }) => [specifier, dependencies]));
+  const loaded = new Set(graph.roots);
+  for (const specifier of loaded) {
+    for (const { code, isDynamic } of modules.get(specifier) ?? []) {
+      if (code && !isDynamic) loaded.add(code.specifier);
+    }
+  }
+  ok(loaded.size > 10, "the graph was read");
+  return [...loaded];
+}
+
+Deno.test("a client command loads nothing of the daemon", async () => {
+  const [, ...others] = await loadedBy("main.ts");
+  deepEqual(others.filter((specifier) => !/\/client\/|^node:/.test(specifier)), []);
+});
+
+Deno.test("serve and doctor load no gRPC for a directory", async () => {
+  for (const path of ["cli/serve.ts", "cli/doctor.ts"]) {
+    deepEqual((await loadedBy(path)).filter((specifier) => specifier.includes("@connectrpc")), [], path);
+  }
+});
+
+Deno.test("without a terminal a command says that no daemon answers yet, unless cron would mail it", async () => {
+  const server = `distrilock://127.0.0.1:${freePorts(1)[0]}`;
+  await using stack = new AsyncDisposableStack();
+  const start = (line: string) => stack.use(startCommand(server, line.split(" ")));
+  using directory = temporaryDirectory();
+  const key = `--key-file ${directory.path}/key`;
+  Deno.writeTextFileSync(`${directory.path}/key`, `${"A".repeat(16)}.${"B".repeat(32)}\n`);
+  const quiet = ["lock a -q -- true", "acquire a -q --ttl 1m", "once a --every 1d -- true"].map(start);
+  const loud = ["lock a -n -- true", "acquire a --ttl 1m", `acquire a --ttl 1m ${key}`, `release ${key}`];
+  for (const command of loud.map(start)) {
+    await eventually("a word", () => command.errors.endsWith("\n"), 10_000 + NEVER_MS);
+    equal(command.errors, `distrilock: no daemon answers yet at ${server}, still trying\n`);
+  }
+  deepEqual(quiet.map(({ errors }) => errors), ["", "", ""]);
+});
+
+Deno.test("who and explain take no lock, which a request for slots would meet", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path);
+  for (const verb of ["who", "explain"]) {
+    match((await runCommand(daemon.url, [verb, "a"])).errors, /nobody holds or waits for a\n$/);
+  }
+  equal(await locksOfVisitors(daemon, 2), 0);
+});
+
+Deno.test("lock says why the file of a free name cannot be made, and does not claim to wait for a holder", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path);
+  Deno.symlinkSync("nowhere/x", `${directory.path}/job.lck`);
+  await using command = startCommand(daemon.url, ["lock", "job", "--", "true"]);
+  await eventually("a word", () => command.errors.endsWith("\n"));
+  match(command.errors, /^distrilock: Cannot open .*job\.lck: .*: still trying\n$/);
+});
+
+Deno.test("lock has patience with the store, however long it has waited for another holder", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path);
+  await using client = await connect(daemon.url);
+  const held = await client.acquire("a");
+  Deno.symlinkSync("nowhere/x", `${directory.path}/b.lck`);
+  await using command = startCommand(daemon.url, "lock a b --connect-timeout 3 -- true".split(" "));
+  await eventually("the wait", async () => (await client.who("a")).waitingCount === 1);
+  await new Promise((resolve) => setTimeout(resolve, 3_000));
+  await held.release();
+  await eventually("its refusal", async () => (await client.who("a")).waitingCount === 0);
+  Deno.removeSync(`${directory.path}/b.lck`);
+  equal((await within("the end", command.status)).code, 0, command.errors);
+});

@@ -1,0 +1,154 @@
+// The one file that `deno task compile` makes: it has all that it needs in it, and works where there is no
+// other runtime, no home and no network.
+import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
+import { fileURLToPath } from "node:url";
+import { BareHost, canFetchDenort, compileProgram, compileWords } from "../support/compiled_program.ts";
+import { temporaryDirectory } from "../support/daemon.ts";
+import { EtcdCluster, NO_ETCD } from "../support/etcd_cluster.ts";
+import { NEVER_MS } from "../support/eventually.ts";
+import { openToolbox, runProgram } from "./runtimes/toolbox.ts";
+import { PACKAGES } from "../tidy/imports.ts";
+
+const ROOT = new URL("../../", import.meta.url);
+
+function* sources(path: string): Generator<string> {
+  for (const { name, isDirectory } of Deno.readDirSync(new URL(path, ROOT))) {
+    if (isDirectory) yield* sources(`${path}${name}/`);
+    else if (name.endsWith(".ts")) yield path + name;
+  }
+}
+
+/** Fetches the page with all its files, and the metrics. */
+async function checkPage(url: string): Promise<void> {
+  const get = (path: string) => fetch(new URL(path, url), { signal: AbortSignal.timeout(NEVER_MS) });
+  const page = await (await get("")).text();
+  const parts = [...page.matchAll(/(?:src|href)="([^"#:]+)"/g)].map(([, path = ""]) => path);
+  ok(parts.length >= 3, page);
+  for (const path of [...parts, "metrics"]) {
+    const response = await get(path);
+    const text = await response.text();
+    deepEqual([response.status, text.length > 0], [200, true], path);
+  }
+}
+
+Deno.test("the compile task includes the programs of all workers that Deno starts", () => {
+  const task = compileWords();
+  const included = task.filter((_, index) => task[index - 1] === "--include");
+  const workers = [...sources("client/"), ...sources("server/")].filter((path) =>
+    /[_/]worker\.ts$/.test(path)
+  );
+  // The server for agents is no worker, but loaded in the same way.
+  const loaded = [...workers.filter((path) => !path.includes("/browser/")), "server/cli/mcp.ts"];
+  deepEqual(loaded.toSorted(), included.toSorted());
+  for (const path of included) ok(Deno.statSync(new URL(path, ROOT)).isFile);
+});
+
+Deno.test("the compiled program is daemon and client in one file", async (test) => {
+  using directory = temporaryDirectory();
+  const program = `${directory.path}/distrilock`;
+  const files = await compileProgram(program);
+  const host = new BareHost(directory.path);
+  const locks = ["--directory", `${directory.path}/locks`];
+
+  await test.step("what only tests and examples need is not in it", () => {
+    match(files, /^.*\bhono\//m);
+    const others = Object.keys(PACKAGES).filter((name) =>
+      // The server for agents needs ajv, through its own package.
+      name !== "ajv" && PACKAGES[name]?.every((place) => /^(?:tests|examples|tools)\//.test(place))
+    );
+    deepEqual(others.filter((name) => files.includes(` ${name}/`)), []);
+  });
+
+  await test.step("it says how it is used", async () => {
+    const { code, output } = await host.run(program, ["--help"]);
+    deepEqual([code, output.includes("serve")], [0, true]);
+  });
+
+  await test.step("a command runs under a lock of its daemon", async () => {
+    await using daemon = await host.serve(program, locks);
+    const env = { DISTRILOCK_SERVER: daemon.server };
+    const script = 'echo "$DISTRILOCK_NAME $DISTRILOCK_MODE $DISTRILOCK_TOKEN"; exit 7';
+    const { code, output, errors } = await host.run(program, ["lock", "job", "--", "sh", "-c", script], env);
+    equal(code, 7, errors);
+    match(output, /^job EX [1-9]\d*\n$/);
+    equal(daemon.log.includes('"daemon.old_runtime"'), !await canFetchDenort(), daemon.log);
+  });
+
+  await test.step("its web page comes with all that it is made of, and its metrics", async () => {
+    await using daemon = await host.serve(program, locks, "127.0.0.1:0");
+    await checkPage(daemon.page);
+  });
+
+  await test.step("doctor, which starts itself once more", async () => {
+    const { code, output, errors } = await host.run(program, ["doctor", ...locks]);
+    equal(code, 0, output + errors);
+  });
+
+  await test.step({
+    name: "the same on an etcd cluster",
+    ignore: NO_ETCD !== undefined,
+    async fn() {
+      await using cluster = await EtcdCluster.start({ members: 1 });
+      await using daemon = await host.serve(program, ["--etcd", cluster.urls]);
+      const env = { DISTRILOCK_SERVER: daemon.server };
+      const { code, errors } = await host.run(program, ["lock", "job", "--", "sh", "-c", "exit 7"], env);
+      equal(code, 7, errors);
+    },
+  });
+
+  await test.step("a program that is compiled like it has all workers in it", async () => {
+    const workers = `${directory.path}/workers`;
+    await compileProgram(workers, "tests/support/workers_program.ts");
+    await using daemon = await host.serve(program, locks);
+    const { code, output, errors } = await host.run(workers, [daemon.server, directory.path]);
+    deepEqual([code, output], [0, "renewed\ndone\n"], errors);
+  });
+});
+
+const oldDeno = (await openToolbox()).compiler?.deno;
+if (!oldDeno) console.warn("skipped: the start on an old Deno, since there is none for this machine");
+
+Deno.test("the sources say so when Deno is too old for them", { ignore: !oldDeno }, async () => {
+  using directory = temporaryDirectory();
+  const run = (...args: string[]) => runProgram(oldDeno!, args, { cwd: directory.path });
+  const config = ["--quiet", "--frozen", "--config", fileURLToPath(new URL("deno.json", ROOT))];
+  await rejects(
+    run("run", "-A", ...config, `${ROOT}server/main.ts`),
+    /ended with 69\s+distrilock: Cannot run: Deno 2\.7\.11 is too old, want 2\.9 or later\n$/,
+  );
+  await rejects(
+    run("eval", ...config, `import { openDirectory } from "${ROOT}mod.ts"; await openDirectory("locks");`),
+    /Cannot open locks: Deno 2\.7\.11 is too old, want 2\.9 or later/,
+  );
+});
+
+/** Returns the packages that a command of Deno fetches when it has none. */
+async function fetchedBy(args: readonly string[]): Promise<(string | undefined)[]> {
+  using directory = temporaryDirectory();
+  const { success, stderr } = await new Deno.Command(Deno.execPath(), {
+    args: [...args],
+    cwd: ROOT,
+    env: { DENO_DIR: directory.path, NO_COLOR: "1" },
+    stdout: "null",
+    stderr: "piped",
+  }).output();
+  const text = new TextDecoder().decode(stderr);
+  ok(success, text);
+  const downloads = text.matchAll(/^Download \S+?\/\/[^/]+\/(\S+)\/-\/\S+\.tgz$/gm);
+  return [...downloads].map(([, name]) => name).toSorted();
+}
+
+// Any `deno task` fetches all packages of the project.
+for (const readme of ["README.md", "client/README.md"]) {
+  Deno.test(`the first start in ${readme} fetches the packages that the daemon needs, and no other`, async () => {
+    const text = Deno.readTextFileSync(new URL(readme, ROOT));
+    const [, words = ""] = /^npx -y deno@\S+ (.*(?:server\/main\.ts|task start))/m.exec(text) ?? [];
+    deepEqual(await fetchedBy([...words.split(" "), "--version"]), [
+      "@bufbuild/protobuf",
+      "@connectrpc/connect",
+      "@connectrpc/connect-node",
+      "@opentelemetry/api",
+      "hono",
+    ]);
+  });
+}

@@ -1,0 +1,425 @@
+// The doctor as people run it, and the daemon's own look before it serves, on the file systems of this
+// machine.
+import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
+import { fileURLToPath } from "node:url";
+import { Libc } from "../../ffi/libc.ts";
+import type { Finding } from "../../server/store/doctor/finding.ts";
+import { connect } from "../../client/mod.ts";
+import { lockFileName } from "../../server/store/directory/lock_files.ts";
+import { daemonPermissions, startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
+import { eventually } from "../support/eventually.ts";
+
+const MAIN = fileURLToPath(new URL("../../server/main.ts", import.meta.url));
+const SHARED_MEMORY = "/dev/shm";
+const NOBODY = 65_534;
+
+interface Report {
+  readonly directory: string;
+  readonly verdict: string;
+  readonly findings: readonly Finding[];
+}
+
+async function run(permissions: readonly string[], args: readonly string[], environment = {}) {
+  const { code, stdout, stderr } = await new Deno.Command(Deno.execPath(), {
+    args: ["run", "--no-prompt", "--quiet", ...permissions, MAIN, ...args],
+    env: environment,
+    stdin: "null",
+  }).output();
+  const decoder = new TextDecoder();
+  return { code, stdout: decoder.decode(stdout), stderr: decoder.decode(stderr) };
+}
+
+function verdictOf({ findings }: Report, check: string): string | undefined {
+  return findings.find((finding) => finding.check === check)?.verdict;
+}
+
+/** Directories on as many kinds of file systems as there are here. */
+function directories(): string[] {
+  const places = [undefined, SHARED_MEMORY];
+  return places.flatMap((dir) => {
+    try {
+      return [Deno.makeTempDirSync({ ...(dir === undefined ? {} : { dir }), prefix: "distrilock-" })];
+    } catch (error) {
+      if (!(error instanceof Deno.errors.NotFound || error instanceof Deno.errors.PermissionDenied)) {
+        throw error;
+      }
+      console.log(`no directory in ${dir}: ${error.message}`);
+      return [];
+    }
+  });
+}
+
+Deno.test("doctor tries the directory, with a second process too, and says so for people and programs", async () => {
+  for (const directory of directories()) {
+    const json = await run(["-A"], ["doctor", "--directory", directory, "-o", "json"]);
+    equal(json.code, 0, json.stderr + json.stdout);
+    const report: Report = JSON.parse(json.stdout);
+    equal(report.directory, directory);
+    for (const check of ["file system", "writing", "locks", "two processes"]) {
+      equal(verdictOf(report, check), "ok", `${check} of ${directory}`);
+    }
+    const table = await run(["-A"], ["doctor"], { DISTRILOCK_DIRECTORY: directory });
+    equal(table.code, 0);
+    match(table.stdout, /^ok {4}two processes {2}one process's lock keeps another one out$/m);
+    deepEqual([...Deno.readDirSync(directory)], []);
+    Deno.removeSync(directory);
+  }
+});
+
+Deno.test("doctor says that a missing directory will be made, and tries it out", async () => {
+  using parent = temporaryDirectory();
+  const directory = `${parent.path}/new/locks`;
+  const { code, stdout } = await run(["-A"], ["doctor", "--directory", directory, "-o", "json"]);
+  const report: Report = JSON.parse(stdout);
+  deepEqual([code, report.verdict, verdictOf(report, "locks")], [0, "ok", "ok"], stdout);
+  equal(report.findings[0]?.text, `${directory} is missing: the daemon will make it`);
+  deepEqual([...Deno.readDirSync(parent.path)], []);
+});
+
+/** What is said of a directory, by the doctor; a warning is mended by the command that it names. */
+async function mend(directory: string, check: string): Promise<Finding> {
+  const examine = async () => {
+    const { stdout } = await run(["-A"], ["doctor", "--directory", directory, "-o", "json"]);
+    return (JSON.parse(stdout) as Report).findings.find((finding) => finding.check === check)!;
+  };
+  const found = await examine();
+  const mended = await new Deno.Command("sh", { args: ["-c", found.advice ?? "false"] }).output();
+  ok(mended.success, found.advice);
+  equal((await examine()).verdict, "ok");
+  return found;
+}
+
+Deno.test("a directory that strangers can enter is told of, with the command that mends it", async () => {
+  using parent = temporaryDirectory();
+  const directory = `${parent.path}/it's`;
+  Deno.mkdirSync(directory);
+  Deno.chmodSync(directory, 0o755);
+  {
+    await using daemon = await startDaemonProcess(directory);
+    const warning = daemon.log.find(({ event }) => event === "directory.exposed");
+    match(String(warning?.advice), /^chmod -R o-rwx /);
+  }
+  equal((await mend(directory, "access")).verdict, "warn");
+});
+
+Deno.test("for a directory of everybody, as /tmp, the advice is another one, not a command for all its files", async () => {
+  using directory = temporaryDirectory();
+  Deno.chmodSync(directory.path, 0o1777);
+  const { stdout } = await run(["-A"], ["doctor", "--directory", directory.path, "-o", "json"]);
+  const { advice } = (JSON.parse(stdout) as Report).findings.find(({ check }) => check === "access")!;
+  equal(advice, `use a directory of its own: --directory '${directory.path}'/distrilock`);
+});
+
+Deno.test("a directory that is made in one of everybody, as /tmp, is closed to its group", async () => {
+  using parent = temporaryDirectory();
+  Deno.chmodSync(parent.path, 0o1777);
+  await using daemon = await startDaemonProcess(`${parent.path}/locks`);
+  await using client = await connect(daemon.url);
+  await client.acquire("job");
+  for (const file of ["", "job.lck"]) equal(Deno.statSync(`${parent.path}/locks/${file}`).mode! & 0o077, 0);
+});
+
+Deno.test("a user is never told to join the group of root", async () => {
+  if (Deno.uid() !== 0) return console.log("not tried: only root can give files to another user");
+  using directory = temporaryDirectory();
+  Deno.writeTextFileSync(`${directory.path}/job.lck`, "");
+  Deno.chmodSync(`${directory.path}/job.lck`, 0o660);
+  Deno.chownSync(directory.path, NOBODY, 0);
+  Deno.chmodSync(directory.path, 0o770);
+  const advice = (await troublesOfNobody(directory.path)).find(({ check }) => check === "owners")?.advice;
+  equal(advice, `chown -R ${NOBODY} '${directory.path}'/`);
+});
+
+Deno.test("a user whom files are closed to is told what mends it: the group, or chown", async () => {
+  if (Deno.uid() !== 0) return console.log("not tried: only root can give files to another user");
+  using directory = temporaryDirectory();
+  const [file, others] = [`${directory.path}/job.lck`, `${directory.path}/others`];
+  Deno.writeTextFileSync(file, "");
+  Deno.mkdirSync(others, { mode: 0o700 });
+  for (const path of [file, others]) Deno.chownSync(path, NOBODY, NOBODY);
+  Deno.chownSync(directory.path, 0, NOBODY);
+  Deno.chmodSync(directory.path, 0o2770);
+  Deno.chmodSync(file, 0o660);
+  const humbly = async (...words: string[]) => {
+    const args = ["--bounding-set=-all", Deno.execPath(), "run", "-A", "--quiet", MAIN, ...words];
+    const { stdout, stderr } = await new Deno.Command("setpriv", { args, stdin: "null" }).output();
+    return new TextDecoder().decode(stdout) + new TextDecoder().decode(stderr);
+  };
+  match(await humbly("doctor", "--directory", directory.path), /usermod -aG 65534 USER/);
+  const managed = ["--etcd-managed", "127.0.0.1", "--bootstrap", "--etcd-data", others];
+  for (const flags of [managed, ["--audit-log", `${others}/audit`, "--directory", directory.path]]) {
+    match(await humbly("serve", "--address=127.0.0.1:0", "--http-address=off", ...flags), /want chown\n/);
+  }
+});
+
+Deno.test("a daemon that cannot open a lock file says chown at its start and in /readyz, and serves other names", async () => {
+  if (Deno.uid() !== 0) return console.log("not tried: only root can give files to another user");
+  using directory = temporaryDirectory();
+  for (const name of ["job", `${"a/".repeat(99)}a`]) {
+    const path = `${directory.path}/${lockFileName(name)}`;
+    Deno.writeTextFileSync(path, "", { mode: 0o600 });
+    Deno.chownSync(path, NOBODY, NOBODY);
+  }
+  await using daemon = await startDaemonProcess(directory.path, [], {}, [], [
+    "setpriv",
+    "--bounding-set=-all",
+  ]);
+  match(String(daemon.log.find(({ event }) => event === "directory.forbidden")?.advice), /^chown -R 0:0 /);
+  const ready = () => fetch(`http://127.0.0.1:${daemon.httpPort}/readyz?verbose`);
+  await eventually(
+    "both are found unasked",
+    async () => /lock files \(2\)/.test(await (await ready()).text()),
+  );
+  await using client = await connect(daemon.url);
+  await rejects(client.acquire("job"), { code: "STORE_UNAVAILABLE", message: /doctor says what to chown/ });
+  await client.acquire("other");
+  const answer = await ready();
+  match(await answer.text(), /store ok, but .*chown/);
+  equal(answer.status, 200);
+});
+
+/** Says what the doctor finds wrong. It is loaded by root: nobody else may be able to read this project. */
+const AS_NOBODY = `
+  import { Libc } from "${new URL("../../ffi/libc.ts", import.meta.url)}";
+  import { examineDirectory } from "${new URL("../../server/store/doctor/directory.ts", import.meta.url)}";
+  const calls = Libc.open();
+  process.setgid(${NOBODY});
+  process.setuid(${NOBODY});
+  const rest = { limits: { connectionsMax: 1 }, wallMs: Date.now(), rival: () => ({ told: "refused" }) };
+  console.log(JSON.stringify(examineDirectory({ calls, directory: Deno.args[0], ...rest })));`;
+
+async function troublesOfNobody(directory: string): Promise<Finding[]> {
+  const args = ["eval", AS_NOBODY, directory];
+  const { stdout } = await new Deno.Command(Deno.execPath(), { args, stderr: "inherit" }).output();
+  const found = JSON.parse(new TextDecoder().decode(stdout)) as Finding[];
+  return found.filter(({ check, verdict }) =>
+    verdict === "fail" || (verdict === "warn" && ["access", "owners"].includes(check))
+  );
+}
+
+for (const mode of [0o700, 0o755, 0o777]) {
+  for (const isUsed of [false, true]) {
+    const what = `root's directory of mode ${mode.toString(8)}${isUsed ? ", in which root has locked" : ""}`;
+    Deno.test(`another user can serve ${what}, when all advice is followed`, async () => {
+      if (Deno.uid() !== 0) return console.log("not tried: only root can be another user");
+      using directory = temporaryDirectory();
+      Deno.chmodSync(directory.path, mode);
+      if (isUsed) {
+        await using daemon = await startDaemon(directory.path);
+        await using client = await connect(daemon.url);
+        await client.acquire("job");
+      }
+      const commands = new Set<string>();
+      for (const { advice } of await troublesOfNobody(directory.path)) {
+        const [command] = /\bch(?:own|grp|mod) [^;]*/.exec(advice ?? "") ?? [];
+        ok(command, advice);
+        commands.add(command.replace("USER", String(NOBODY)).replaceAll("DIRECTORY", directory.path));
+      }
+      equal(commands.size, 1, [...commands].join("\n"));
+      ok((await new Deno.Command("sh", { args: ["-c", ...commands] }).output()).success);
+      const left = await troublesOfNobody(directory.path);
+      deepEqual(left.map(({ check }) => check), mode === 0o755 ? ["access"] : []);
+    });
+  }
+}
+
+Deno.test("root makes files for the user of the directory, and finds those that are closed to that one", async () => {
+  if (Deno.uid() !== 0) return console.log("not tried: only root can give files to another user");
+  using home = temporaryDirectory();
+  Deno.chownSync(home.path, NOBODY, NOBODY);
+  const path = `${home.path}/new/locks/`;
+  {
+    await using daemon = await startDaemonProcess(path);
+    await using client = await connect(daemon.url);
+    await client.acquire("job");
+    for (const file of ["..", "", "job.lck", ".distrilock", ".distrilock/ledger", ".distrilock/ended"]) {
+      const { uid, gid, mode } = Deno.statSync(`${path}/${file}`);
+      deepEqual([uid, gid, (mode ?? 0) & 0o077], [NOBODY, NOBODY, 0], file);
+    }
+  }
+  Deno.writeTextFileSync(`${path}/old.lck`, "", { mode: 0o600 });
+  using link = temporaryDirectory();
+  Deno.symlinkSync(path, `${link.path}/locks`);
+  Deno.writeTextFileSync(`${link.path}/of-root`, "");
+  Deno.symlinkSync(`${link.path}/of-root`, `${path}/bait`);
+  const { verdict, text } = await mend(`${link.path}/locks`, "owners");
+  equal(
+    Deno.statSync(`${link.path}/of-root`).uid,
+    0,
+    "the advice gives nothing away outside of the directory",
+  );
+  deepEqual([verdict, text.includes("old.lck")], ["warn", true]);
+  equal(Deno.statSync(`${path}/old.lck`).uid, NOBODY);
+  Deno.writeTextFileSync(`${path}/.distrilock/journal-0-1-x`, "", { mode: 0o600 });
+  equal((await mend(path, "owners")).verdict, "warn");
+  for (const file of [".distrilock", ".distrilock/secret"]) {
+    Deno.chownSync(`${path}/${file}`, 0, 0);
+    equal((await mend(path, "owners")).verdict, "fail", file);
+  }
+});
+
+Deno.test("root finds the files that are closed to the group for which it has made a directory", async () => {
+  if (Deno.uid() !== 0) return console.log("not tried: only root can give files to any group");
+  using directory = temporaryDirectory();
+  const { path } = directory;
+  Deno.chownSync(path, 0, NOBODY);
+  Deno.chmodSync(path, 0o2770);
+  await (await startDaemon(path))[Symbol.asyncDispose]();
+  Deno.writeTextFileSync(`${path}/old.lck`, "", { mode: 0o600 });
+  match((await mend(path, "owners")).text, /^files .* old\.lck \(1 in all\)/);
+  deepEqual(await troublesOfNobody(path), []);
+});
+
+Deno.test("root finds files and folders that a chmod has closed to the user or group of the directory", async () => {
+  if (Deno.uid() !== 0) return console.log("not tried: only root can give files away");
+  const closings = [[".", 0o660], [".distrilock", 0o660], [".distrilock", 0o550], [
+    ".distrilock/ledger",
+    0o440,
+  ]] as const;
+  for (const [uid, open] of [[NOBODY, 0o700], [0, 0o2770]] as const) {
+    using directory = temporaryDirectory();
+    const { path } = directory;
+    Deno.chownSync(path, uid, NOBODY);
+    Deno.chmodSync(path, open);
+    await (await startDaemon(path))[Symbol.asyncDispose]();
+    for (const [file, mode] of closings) {
+      Deno.chmodSync(`${path}/${file}`, mode & open);
+      equal((await mend(path, "owners")).verdict, "fail", file);
+    }
+    deepEqual(await troublesOfNobody(path), []);
+  }
+});
+
+Deno.test("doctor finds a folder, a link and a pipe in the places of lock files", async () => {
+  using directory = temporaryDirectory();
+  const args = ["-c", "mkdir a.lck && ln -s nowhere b.lck && mkfifo c.lck && touch d.lck"];
+  await new Deno.Command("sh", { args, cwd: directory.path }).output();
+  const { stdout } = await run(["-A"], ["doctor", "--directory", directory.path]);
+  match(stdout, /3 are no regular files, as [abc]\.lck/);
+});
+
+Deno.test("a folder for ended runs that belongs to root is found", async () => {
+  if (Deno.uid() !== 0) return console.log("not tried: only root can give files away");
+  using directory = temporaryDirectory();
+  const { path } = directory;
+  Deno.chownSync(path, NOBODY, NOBODY);
+  await (await startDaemon(path))[Symbol.asyncDispose]();
+  Deno.chownSync(`${path}/.distrilock/ended`, 0, 0);
+  match((await mend(path, "owners")).text, /^files .* \.distrilock\/ended \(1 in all\)/);
+  deepEqual(await troublesOfNobody(path), []);
+});
+
+for (const folder of [".distrilock", ".distrilock/ended"]) {
+  Deno.test(`a daemon refuses a directory whose ${folder} is a link, and leaves its target alone`, async () => {
+    using directory = temporaryDirectory();
+    using target = temporaryDirectory();
+    Deno.mkdirSync(`${directory.path}/${folder}`, { recursive: true });
+    Deno.removeSync(`${directory.path}/${folder}`);
+    Deno.symlinkSync(target.path, `${directory.path}/${folder}`);
+    await rejects(async () => {
+      await using _daemon = await startDaemon(directory.path);
+    }, new RegExp(`${folder} is a symbolic link`));
+    deepEqual([...Deno.readDirSync(target.path)], []);
+  });
+}
+
+for (
+  const [damage, alone, beside] of [
+    ["true", undefined, undefined],
+    ["rm ledger", undefined, undefined],
+    ["truncate -s 0 ledger", undefined, /floor line is damaged/],
+    ["truncate -s 100 ledger", undefined, /floor line is damaged/],
+    ["truncate -s 10 ledger", /no number in it/, /floor line is damaged/],
+    ["seq 1000 > ledger", /no number in it/, /floor line is damaged/],
+    ["mv ledger other && ln -s other ledger", /ELOOP/, /ELOOP/],
+    ["rm ledger && mkdir ledger", /EISDIR/, /EISDIR/],
+    ["cd .. && mv .distrilock other && touch .distrilock", /ENOTDIR/, /ENOTDIR/],
+  ] as const
+) {
+  Deno.test(`doctor fails if and only if a daemon does not start, after: ${damage}`, async () => {
+    for (const [isUsed, reason] of [[false, alone], [true, beside]] as const) {
+      using directory = temporaryDirectory();
+      const { path } = directory;
+      const serve = async () => await (await startDaemon(path))[Symbol.asyncDispose]();
+      await serve();
+      await using _other = isUsed ? await startDaemonProcess(path) : undefined;
+      ok(new Deno.Command("sh", { args: ["-c", damage], cwd: `${path}/.distrilock` }).outputSync().success);
+      const { code, stdout } = await run(["-A"], ["doctor", "--directory", path]);
+      equal(code, reason ? 1 : 0, stdout);
+      if (reason) match(stdout, reason);
+      await (reason ? rejects(serve) : serve());
+    }
+  });
+}
+
+Deno.test("doctor leaves the ledger as it is, and passes beside a sole daemon", async () => {
+  using directory = temporaryDirectory();
+  await using _daemon = await startDaemonProcess(directory.path, ["--sole"]);
+  const read = () => Deno.readTextFileSync(`${directory.path}/.distrilock/ledger`);
+  const before = read();
+  equal((await run(["-A"], ["doctor", "--directory", directory.path])).code, 0);
+  equal(read(), before);
+});
+
+Deno.test("doctor works under the daemon's permissions, and says what it cannot look at", async () => {
+  using directory = temporaryDirectory();
+  const { code, stdout } = await run(daemonPermissions(directory.path), [
+    "doctor",
+    "--directory",
+    directory.path,
+    "--output=json",
+  ]);
+  equal(code, 0);
+  const report: Report = JSON.parse(stdout);
+  equal(verdictOf(report, "locks"), "ok");
+  deepEqual(report.findings.filter(({ verdict }) => verdict === "skip").map(({ text }) => text), [
+    "not tried: no permission to start another process (--allow-run)",
+  ]);
+});
+
+Deno.test("doctor ends with 1 where locks cannot be kept, and with 64 for what it does not understand", async () => {
+  const proc = await run(["-A"], ["doctor", "--directory", "/proc", "-o", "json"]);
+  equal(proc.code, 1);
+  equal((JSON.parse(proc.stdout) as Report).verdict, "fail");
+  equal(verdictOf(JSON.parse(proc.stdout), "file system"), "fail");
+  equal((await run(["-A"], ["doctor", "--directory", "/proc/no/such"])).code, 1);
+  const unknown = await run(["-A"], ["doctor", "-o", "yaml"]);
+  deepEqual([unknown.code, unknown.stdout], [64, ""]);
+  match((await run(["-A"], ["doctor", "--help"])).stdout, /^Usage: distrilock doctor/);
+});
+
+Deno.test("a daemon does not serve a directory that is unfit, and says why", async () => {
+  using directory = temporaryDirectory();
+  using libc = Libc.open();
+  // So few open files that nobody could be served: the one fault that any user can make.
+  const args = [
+    "-c",
+    'ulimit -n 90; exec "$0" "$@"',
+    Deno.execPath(),
+    "run",
+    "--no-prompt",
+    "--quiet",
+    `--allow-ffi=${libc.path}`,
+    "--allow-net=127.0.0.1",
+    `--allow-read=${directory.path}`,
+    `--allow-write=${directory.path}`,
+    MAIN,
+    "--address=127.0.0.1:0",
+    "--http-address=off",
+    `--directory=${directory.path}`,
+  ];
+  const { code, stderr } = await new Deno.Command("sh", { args, stdin: "null" }).output();
+  const said = new TextDecoder().decode(stderr);
+  equal(code, 69, said);
+  ok(said.startsWith(`distrilock: Cannot serve ${directory.path}: open files: 90 are too few`), said);
+  match(said, /--force/);
+});
+
+Deno.test("a daemon that the system does not let start says so in a line, whatever the error", async () => {
+  const directory = `/tmp/${"x".repeat(300)}`;
+  const args = ["run", "-A", "--quiet", MAIN, "--address=127.0.0.1:0", `--directory=${directory}`];
+  const { code, stderr } = await new Deno.Command(Deno.execPath(), { args, stdin: "null" }).output();
+  const said = new TextDecoder().decode(stderr);
+  equal(code, 69, said);
+  match(said, /^distrilock: Cannot make the directory .*: File name too long .*\n$/);
+});

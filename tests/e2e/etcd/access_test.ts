@@ -1,0 +1,575 @@
+/**
+ * Clusters that want to know who asks: client certificates, and users with passwords; and what the doctor
+ * says of a cluster.
+ *
+ * @module
+ */
+import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
+import { type Client, connect } from "../../../client/mod.ts";
+import { runDoctor } from "../../../server/cli/doctor.ts";
+import { EtcdFault, put } from "../../../server/store/etcd/calls.ts";
+import { GrpcCalls } from "../../../server/store/etcd/grpc_calls.ts";
+import { Follower, Mirror } from "../../../server/store/etcd/mirror.ts";
+import { Layout } from "../../../server/store/etcd/entries.ts";
+import { startCommand } from "../../support/command.ts";
+import { startDaemon, startDaemonProcess, temporaryDirectory } from "../../support/daemon.ts";
+import { EtcdCluster, NO_ETCD } from "../../support/etcd_cluster.ts";
+import { etcdctl, NO_ETCDCTL } from "../../support/etcd_operator.ts";
+import { eventually, within } from "../../support/eventually.ts";
+import { connectRaw } from "../../support/raw_peer.ts";
+
+const NO_OPENSSL = missing("openssl", "version");
+const WRITE = { when: [], then: [put("distrilock/k", "v")], otherwise: [] };
+
+function missing(program: string, ...args: string[]): boolean {
+  try {
+    return !new Deno.Command(program, { args, stdout: "null", stderr: "null" }).outputSync().success;
+  } catch (error) {
+    if (!(error instanceof Deno.errors.NotFound)) throw error;
+    console.error(`skipped: tests with certificates: ${program} is not installed`);
+    return true;
+  }
+}
+
+function openssl(directory: string, line: string): void {
+  const { success, stderr } = new Deno.Command("openssl", { args: line.split(" "), cwd: directory })
+    .outputSync();
+  ok(success, new TextDecoder().decode(stderr));
+}
+
+/** An authority, and a certificate of it for 127.0.0.1 that a server and a client can use. */
+function makeCertificates(directory: string): void {
+  const subject = (name: string) => `-subj /CN=${name}`;
+  openssl(
+    directory,
+    `req -x509 -newkey rsa:2048 -nodes -days 2 -keyout ca.key -out ca.pem ${subject("authority")}`,
+  );
+  openssl(directory, `req -newkey rsa:2048 -nodes -keyout key.pem -out request.pem ${subject("distrilock")}`);
+  Deno.writeTextFileSync(
+    `${directory}/extensions`,
+    "subjectAltName=IP:127.0.0.1\nextendedKeyUsage=serverAuth,clientAuth\n",
+  );
+  openssl(
+    directory,
+    "x509 -req -in request.pem -CA ca.pem -CAkey ca.key -CAcreateserial -days 2 -out cert.pem -extfile extensions",
+  );
+  // That of the daemon; etcd has the other one.
+  Deno.copyFileSync(`${directory}/key.pem`, `${directory}/client.key`);
+}
+
+/** A cluster that shows its certificate and wants to see one; and the flags of a daemon for it. */
+async function startSecured(path: string): Promise<{ cluster: EtcdCluster; flags: string[] }> {
+  const [ca, cert, key] = [`${path}/ca.pem`, `${path}/cert.pem`, `${path}/key.pem`];
+  const secured = ["--cert-file", cert, "--key-file", key, "--client-cert-auth", "--trusted-ca-file", ca];
+  const cluster = await EtcdCluster.start({ members: 1, scheme: "https", flags: secured });
+  return {
+    cluster,
+    flags: ["--etcd", cluster.urls, "--etcd-ca", ca, "--etcd-cert", cert, "--etcd-key", `${path}/client.key`],
+  };
+}
+
+/** Restarts the only member, and waits until a client gets locks again. */
+async function restart({ members: [member] }: EtcdCluster, client: Client): Promise<void> {
+  await member!.stop();
+  member!.start();
+  const granted = () => client.tryAcquire("trial").catch(() => null);
+  await (await eventually("locks are granted again", granted, 30_000)).release();
+}
+
+/** What etcd's JSON gateway answers to a question about users. */
+async function askAuth({ urls }: EtcdCluster, what: string, body: object, token?: string) {
+  const response = await fetch(`${urls}/v3/auth/${what}`, {
+    method: "POST",
+    body: JSON.stringify(body),
+    headers: token === undefined ? {} : { authorization: token },
+  });
+  const text = await response.text();
+  ok(response.ok, `${what}: ${text}`);
+  return JSON.parse(text);
+}
+
+/**
+ * Has a cluster ask for users: `root`, `distrilock` who may use the prefix, and `other` who may do nothing.
+ */
+async function enableUsers(cluster: EtcdCluster): Promise<void> {
+  const range = (key: string) => ({
+    key: btoa(key),
+    range_end: btoa(key.slice(0, -1) + "0"),
+    permType: "READWRITE",
+  });
+  for (const name of ["root", "distrilock", "other"]) {
+    await askAuth(cluster, "user/add", { name, password: `${name}-secret` });
+  }
+  await askAuth(cluster, "role/add", { name: "root" });
+  await askAuth(cluster, "role/add", { name: "locks" });
+  await askAuth(cluster, "role/grant", { name: "locks", perm: range("distrilock/") });
+  await askAuth(cluster, "user/grant", { user: "root", role: "root" });
+  await askAuth(cluster, "user/grant", { user: "distrilock", role: "locks" });
+  await askAuth(cluster, "enable", {});
+}
+
+/** Starts a daemon as one of those users; its password is in a file of `directory`. */
+function startAs({ urls }: EtcdCluster, directory: string, user: string) {
+  return startDaemonProcess(directory, ["--etcd", urls, ...userFlags(directory, user)]);
+}
+
+function userFlags(directory: string, user: string): string[] {
+  const file = Deno.makeTempFileSync({ dir: directory });
+  Deno.writeTextFileSync(file, `${user}-secret\n`);
+  return ["--etcd-user", user, "--etcd-password-file", file];
+}
+
+function login({ urls }: EtcdCluster, name: string): GrpcCalls {
+  const user = { name, password: () => `${name}-secret` };
+  return new GrpcCalls({ endpoints: [urls], callMs: 2_000, user });
+}
+
+Deno.test({
+  name: "a daemon shows etcd its certificate, and checks that of etcd",
+  ignore: NO_ETCD !== undefined || NO_OPENSSL,
+  async fn() {
+    using directory = temporaryDirectory();
+    const { path } = directory;
+    makeCertificates(path);
+    const { cluster, flags } = await startSecured(path);
+    await using _cluster = cluster;
+    await using daemon = await startDaemonProcess(path, flags);
+    await using client = await connect(daemon.url);
+    const lock = await client.acquire("x");
+    equal(lock.guarantee, "quorum");
+    await lock.release();
+    const ca = Deno.readTextFileSync(`${path}/ca.pem`);
+    for (const tls of [{ ca }, {}]) {
+      const calls = new GrpcCalls({ endpoints: [cluster.urls], callMs: 2_000, tls: () => tls });
+      await rejects(calls.transact(WRITE), EtcdFault);
+      calls.close();
+    }
+  },
+});
+
+Deno.test({
+  name: "a daemon whose certificate etcd refuses, so that its connections break, lives on and says so",
+  ignore: NO_ETCD !== undefined || NO_OPENSSL,
+  async fn() {
+    using directory = temporaryDirectory();
+    const { path } = directory;
+    makeCertificates(path);
+    const { cluster, flags } = await startSecured(path);
+    await using _cluster = cluster;
+    await using daemon = await startDaemonProcess(path, flags.slice(0, 4));
+    const says = () => daemon.log.some(({ finding }) => /--etcd-cert and --etcd-key fit/.test(`${finding}`));
+    await eventually("it names the flags", says, 30_000);
+  },
+});
+
+Deno.test({
+  name: "a daemon does not start with a certificate for etcd that it cannot show, and says why",
+  ignore: NO_OPENSSL,
+  async fn() {
+    using directory = temporaryDirectory();
+    const { path } = directory;
+    makeCertificates(path);
+    openssl(path, "x509 -req -in request.pem -CA ca.pem -CAkey ca.key -out version1.pem");
+    openssl(path, "pkey -in key.pem -aes128 -passout pass:word -out locked.key");
+    for (
+      const [cert, key, reason] of [
+        ["version1.pem", "key.pem", /want a certificate of version 3/],
+        ["cert.pem", "ca.key", /the key is not that of the certificate/],
+        ["cert.pem", "locked.key", /want a key in PEM without a passphrase/],
+      ] as const
+    ) {
+      const etcd = [
+        "--etcd",
+        "https://127.0.0.1:1",
+        "--etcd-cert",
+        `${path}/${cert}`,
+        "--etcd-key",
+        `${path}/${key}`,
+      ];
+      const own = [
+        "--directory",
+        `${path}/locks`,
+        "--tls-cert",
+        `${path}/${cert}`,
+        "--tls-key",
+        `${path}/${key}`,
+      ];
+      for (const flags of [etcd, own]) {
+        await using daemon = startCommand("", [
+          "serve",
+          "--address",
+          "127.0.0.1:0",
+          "--http-address",
+          "off",
+          ...flags,
+        ]);
+        equal((await within("the daemon ends", daemon.status)).code, 69);
+        match(daemon.errors, reason);
+      }
+    }
+  },
+});
+
+Deno.test({
+  name: "a daemon shows etcd its renewed certificate, without a reload, and locks are kept",
+  ignore: NO_ETCD !== undefined || NO_OPENSSL,
+  async fn() {
+    using directory = temporaryDirectory();
+    const { path } = directory;
+    makeCertificates(path);
+    const { cluster, flags } = await startSecured(path);
+    await using _cluster = cluster;
+    await using daemon = await startDaemonProcess(path, flags);
+    await using client = await connect(daemon.url, { grace: 30_000 });
+    const lock = await client.acquire("x");
+    // Of another authority, so that etcd does not accept the former ones any more.
+    makeCertificates(path);
+    await restart(cluster, client);
+    equal(lock.signal.aborted, false);
+    // The next renewal is half done: the key does not fit the certificate yet.
+    openssl(path, "genrsa -out client.key 2048");
+    await restart(cluster, client);
+    ok(daemon.log.some(({ finding }) => /^the former credentials for etcd are used: /.test(String(finding))));
+    equal(lock.signal.aborted, false);
+  },
+});
+
+Deno.test({
+  name: "a daemon logs in to etcd with a changed password, without a reload",
+  ignore: NO_ETCD !== undefined,
+  async fn() {
+    using directory = temporaryDirectory();
+    const file = `${directory.path}/password`;
+    Deno.writeTextFileSync(file, "distrilock-secret\n");
+    await using cluster = await EtcdCluster.start({ members: 1 });
+    await enableUsers(cluster);
+    const flags = ["--etcd", cluster.urls, "--etcd-user", "distrilock", "--etcd-password-file", file];
+    await using daemon = await startDaemonProcess(directory.path, flags);
+    await using client = await connect(daemon.url, { grace: 30_000 });
+    const lock = await client.acquire("x");
+    Deno.writeTextFileSync(file, "changed\n");
+    // It forgets who has logged in, and does not know the new password yet.
+    await restart(cluster, client);
+    const { token } = await askAuth(cluster, "authenticate", { name: "root", password: "root-secret" });
+    await askAuth(cluster, "user/changepw", { name: "distrilock", password: "changed" }, token);
+    await client.acquire("y");
+    equal(lock.signal.aborted, false);
+  },
+});
+
+Deno.test({
+  name:
+    "a daemon logs in to etcd with its user, and again when its token has run out; the doctor says what rights are missing",
+  ignore: NO_ETCD !== undefined,
+  async fn() {
+    await using cluster = await EtcdCluster.start({ members: 1, flags: ["--auth-token-ttl", "1"] });
+    await enableUsers(cluster);
+    const calls = login(cluster, "distrilock");
+    equal((await calls.transact(WRITE)).succeeded, true);
+    const idle = login(cluster, "distrilock");
+    await idle.isFull();
+    // Longer than tokens live.
+    await new Promise((resolve) => setTimeout(resolve, 2_500));
+    equal(await idle.isFull().finally(() => idle.close()), false);
+    equal((await calls.transact(WRITE)).succeeded, true);
+    calls.close();
+    const stranger = login(cluster, "other");
+    await rejects(
+      stranger.transact(WRITE),
+      (error) => error instanceof EtcdFault && error.reason === "denied",
+    );
+    stranger.close();
+    using directory = temporaryDirectory();
+    const file = `${directory.path}/password`;
+    Deno.writeTextFileSync(file, "other-secret\n");
+    const args = ["--etcd", cluster.urls, "--etcd-user", "other", "--etcd-password-file", file];
+    const { text, exitCode } = await runDoctor(args, () => undefined);
+    equal(exitCode, 1);
+    match(text, /fail\s+trial .*\n\s+→ give the user read and write rights below --etcd-prefix/);
+  },
+});
+
+Deno.test({
+  name: "a daemon whose role or password is taken says why, and is not ready until that is undone",
+  ignore: NO_ETCD !== undefined,
+  async fn() {
+    using directory = temporaryDirectory();
+    const [name, role] = ["distrilock", "locks"];
+    await using cluster = await EtcdCluster.start({ members: 1, flags: ["--bcrypt-cost", "4"] });
+    await enableUsers(cluster);
+    await using daemon = await startAs(cluster, directory.path, "distrilock");
+    const ask = async (path: string, init?: RequestInit) => {
+      const response = await fetch(`http://127.0.0.1:${daemon.httpPort}${path}`, init);
+      return `${response.status} ${await response.text()}`;
+    };
+    const acquire = (wait: number) => {
+      const body = JSON.stringify({ name: "x", mode: "PR", ttl: 60_000, wait });
+      return ask("/v1/locks", { method: "POST", headers: { "content-type": "application/json" }, body });
+    };
+    const readiness = (status: string) =>
+      eventually(`/readyz says ${status}`, async () => (await ask("/readyz")).startsWith(status));
+    const { token } = await askAuth(cluster, "authenticate", { name: "root", password: "root-secret" });
+    const change = (what: string, body: object) => () => askAuth(cluster, `user/${what}`, body, token);
+    const password = (password: string) => change("changepw", { name, password });
+    const cases = [
+      [change("revoke", { name, role }), change("grant", { user: name, role }), /^503 .*permission denied/],
+      [password("changed"), password("distrilock-secret"), /^503 .*authentication failed/],
+    ] as const;
+    match(await acquire(10_000), /^201/);
+    for (const [take, undo, reason] of cases) {
+      await take();
+      match(await acquire(0), /^503/);
+      await readiness("503");
+      match(await acquire(0), reason);
+      await undo();
+      await readiness("200");
+      match(await acquire(10_000), /^201/);
+    }
+  },
+});
+
+Deno.test({
+  name: "[I-15] a refused daemon lets its sessions go: their locks move to another daemon, or are free",
+  ignore: NO_ETCD !== undefined,
+  async fn() {
+    using directory = temporaryDirectory();
+    await using cluster = await EtcdCluster.start({ members: 1, flags: ["--bcrypt-cost", "4"] });
+    await enableUsers(cluster);
+    await using refused = await startAs(cluster, directory.path, "distrilock");
+    await using healthy = await startAs(cluster, directory.path, "root");
+    await using peer = await connectRaw(refused, "tcp");
+    ok((await peer.ask({ id: 1, op: "acquire", name: "released" })).ok);
+    const urls = [refused, healthy].map(({ tcpPort }) => `distrilock://127.0.0.1:${tcpPort}`);
+    await using client = await connect(urls, { grace: 60_000 });
+    const kept = await client.acquire("kept");
+    const { token } = await askAuth(cluster, "authenticate", { name: "root", password: "root-secret" });
+    await askAuth(cluster, "user/revoke", { name: "distrilock", role: "locks" }, token);
+    match((await peer.ask({ id: 2, op: "release", lock: 1 })).error.message, /permission denied/);
+    const readiness = await fetch(`http://127.0.0.1:${refused.httpPort}/readyz?verbose`);
+    match(await readiness.text(), /store failed: .*permission denied/);
+    await using other = await connect(urls.slice(1));
+    await other.acquire("released", { wait: 20_000 });
+    await eventually("the session has moved", () => kept.verify().catch(() => false), 30_000);
+  },
+});
+
+Deno.test({
+  name: "a daemon that is first refused at a resume tells the client and its log why",
+  ignore: NO_ETCD !== undefined,
+  async fn() {
+    using directory = temporaryDirectory();
+    await using cluster = await EtcdCluster.start({ members: 1, flags: ["--bcrypt-cost", "4"] });
+    await enableUsers(cluster);
+    await using first = await startAs(cluster, directory.path, "distrilock");
+    await using second = await startAs(cluster, directory.path, "distrilock");
+    await eventually("it follows etcd", () => second.log.some(({ event }) => event === "etcd.following"));
+    await using peer = await connectRaw(first, "tcp", { hello: false });
+    const { session, secret } = await peer.ask({ id: 1, op: "hello", version: 1, grace: 60_000 });
+    ok((await peer.ask({ id: 2, op: "acquire", name: "x" })).ok);
+    const { token } = await askAuth(cluster, "authenticate", { name: "root", password: "root-secret" });
+    await askAuth(cluster, "user/revoke", { name: "distrilock", role: "locks" }, token);
+    for (const [id, daemon] of [[3, first], [4, second]] as const) {
+      await using again = await connectRaw(daemon, "tcp", { hello: false });
+      const { error } = await again.ask({ id, op: "hello", version: 1, resume: { session, secret } });
+      match(`${error.code} ${error.message}`, /^STORE_UNAVAILABLE Cannot resume .*permission denied/);
+      const line = await eventually(
+        "it logs",
+        () => daemon.log.find(({ event }) => event === "etcd.refuses"),
+      );
+      match(String(line.error), /permission denied/);
+    }
+  },
+});
+
+Deno.test({
+  name: "a daemon with a user serves while etcd's authentication is switched on, off and on again",
+  ignore: NO_ETCD !== undefined,
+  async fn() {
+    using directory = temporaryDirectory();
+    await using cluster = await EtcdCluster.start({ members: 1, flags: ["--bcrypt-cost", "4"] });
+    await using daemon = await startAs(cluster, directory.path, "distrilock");
+    await using client = await connect(`distrilock://127.0.0.1:${daemon.tcpPort}`);
+    const held = await client.acquire("held");
+    const disable = async () => {
+      const { token } = await askAuth(cluster, "authenticate", { name: "root", password: "root-secret" });
+      await askAuth(cluster, "disable", {}, token);
+    };
+    for (const change of [() => enableUsers(cluster), disable, () => askAuth(cluster, "enable", {})]) {
+      await change();
+      await (await client.acquire("x")).release();
+      ok(await held.verify());
+    }
+    await held.release();
+  },
+});
+
+Deno.test({
+  name: "a daemon with a certificate and a user of another name serves while authentication is switched on",
+  ignore: NO_ETCDCTL !== undefined || NO_OPENSSL,
+  async fn() {
+    using directory = temporaryDirectory();
+    const { path } = directory;
+    makeCertificates(path);
+    const { cluster, flags } = await startSecured(path);
+    await using _cluster = cluster;
+    await using daemon = await startDaemonProcess(path, [...flags, ...userFlags(path, "root")]);
+    await using client = await connect(daemon.url);
+    const held = await client.acquire("held");
+    const files = [`--cacert=${path}/ca.pem`, `--cert=${path}/cert.pem`, `--key=${path}/key.pem`];
+    for (const line of ["user add root:root-secret", "auth enable"]) {
+      ok(etcdctl([`--endpoints=${cluster.urls}`, ...files, ...line.split(" ")]).success, line);
+    }
+    ok(await client.tryAcquire("x"));
+    ok(await held.verify());
+  },
+});
+
+Deno.test({
+  name: "an idle daemon whose token has run out follows etcd again after its watch was cut",
+  ignore: NO_ETCD !== undefined,
+  async fn() {
+    await using cluster = await EtcdCluster.start({ members: 1, flags: ["--auth-token-ttl", "1"] });
+    await enableUsers(cluster);
+    const calls = login(cluster, "distrilock");
+    await calls.transact(WRITE);
+    // Longer than tokens live.
+    await new Promise((resolve) => setTimeout(resolve, 2_500));
+    const following = Promise.withResolvers<void>();
+    const follower = new Follower(
+      calls,
+      new Mirror(new Layout("distrilock/"), "run", ({ sinceMs }) => sinceMs),
+      {
+        news() {},
+        following: (isFollowing) => isFollowing && following.resolve(),
+        broken: reportError,
+      },
+    );
+    follower.start();
+    await within("it follows", following.promise);
+    follower.close();
+    calls.close();
+  },
+});
+
+Deno.test({
+  name: "a daemon logs in again when users of etcd were changed, and tokens tell of that",
+  ignore: NO_ETCD !== undefined || NO_OPENSSL,
+  async fn() {
+    using directory = temporaryDirectory();
+    const { path } = directory;
+    openssl(path, "genrsa -out key.pem 2048");
+    openssl(path, "rsa -in key.pem -pubout -out public.pem");
+    const keys = `pub-key=${path}/public.pem,priv-key=${path}/key.pem`;
+    const flags = ["--auth-token", `jwt,${keys},sign-method=RS256,ttl=10m`];
+    await using cluster = await EtcdCluster.start({ members: 1, flags });
+    await enableUsers(cluster);
+    const calls = login(cluster, "distrilock");
+    equal((await calls.transact(WRITE)).succeeded, true);
+    const { token } = await askAuth(cluster, "authenticate", { name: "root", password: "root-secret" });
+    await askAuth(cluster, "user/add", { name: "newcomer", password: "newcomer-secret" }, token);
+    equal((await calls.transact(WRITE)).succeeded, true);
+    calls.close();
+  },
+});
+
+Deno.test({
+  name: "doctor looks at a cluster: who answers, versions, room, a lease on trial",
+  ignore: NO_ETCD !== undefined,
+  async fn() {
+    await using cluster = await EtcdCluster.start();
+    const examine = async () => {
+      const { text, exitCode } = await runDoctor(
+        ["--etcd", cluster.urls, "-o", "json", "--etcd-call", "1s"],
+        () => undefined,
+      );
+      const { findings } = JSON.parse(text) as { findings: { check: string; verdict: string }[] };
+      const of = (check: string) =>
+        findings.filter((one) => one.check === check).map(({ verdict }) => verdict);
+      return { exitCode, of };
+    };
+    const whole = await examine();
+    deepEqual([whole.of("members"), whole.of("alarm"), whole.exitCode], [["ok"], ["ok"], 0]);
+    // A busy machine is slow, of which it warns.
+    equal(whole.of("trial").length, 1);
+    await cluster.members[0]!.kill();
+    const partial = await examine();
+    deepEqual([partial.of("members"), partial.exitCode], [["warn"], 0]);
+    await cluster.members[1]!.kill();
+    const minority = await examine();
+    deepEqual([minority.of("trial"), minority.exitCode], [["fail"], 1]);
+  },
+});
+
+Deno.test({
+  name: "doctor warns when a user is given, and etcd asks for none",
+  ignore: NO_ETCD !== undefined,
+  async fn() {
+    using directory = temporaryDirectory();
+    await using cluster = await EtcdCluster.start({ members: 1, flags: ["--bcrypt-cost", "4"] });
+    const user = userFlags(directory.path, "distrilock");
+    const warns = async (...flags: string[]) => {
+      const { text, exitCode } = await runDoctor(["--etcd", cluster.urls, ...flags], () => undefined);
+      equal(exitCode, 0, text);
+      return /warn\s+user\s+etcd asks for no password/.test(text);
+    };
+    deepEqual([await warns(), await warns(...user)], [false, true]);
+    await enableUsers(cluster);
+    equal(await warns(...user), false);
+  },
+});
+
+Deno.test({
+  name: "doctor with a user blames only the endpoint that is dead, also if that is the first",
+  ignore: NO_ETCD !== undefined,
+  async fn() {
+    using directory = temporaryDirectory();
+    await using cluster = await EtcdCluster.start({ members: 1 });
+    const flags = ["--etcd", `http://127.0.0.1:1,${cluster.urls}`, ...userFlags(directory.path, "root")];
+    match((await runDoctor(flags, () => undefined)).text, /1 of 2 endpoints/);
+  },
+});
+
+Deno.test({
+  name: "doctor finds an endpoint that belongs to another cluster",
+  ignore: NO_ETCD !== undefined,
+  async fn() {
+    await using one = await EtcdCluster.start({ members: 1 });
+    await using other = await EtcdCluster.start({ members: 1 });
+    const { text, exitCode } = await runDoctor(["--etcd", `${one.urls},${other.urls}`], () => undefined);
+    equal(exitCode, 1);
+    match(text, /fail\s+members\s+endpoints are of different clusters/);
+  },
+});
+
+/** Returns TCP_NODELAY of each connection from this process to a port (tcp(7)). */
+function noDelayTowards(port: number): number[] {
+  const [IPPROTO_TCP, TCP_NODELAY] = [6, 1];
+  const libc = Deno.dlopen("libc.so.6", {
+    getpeername: { parameters: ["i32", "buffer", "buffer"], result: "i32" },
+    getsockopt: { parameters: ["i32", "i32", "i32", "buffer", "buffer"], result: "i32" },
+  });
+  const found = [...Deno.readDirSync("/proc/self/fd")].flatMap(({ name }) => {
+    const [address, value] = [new Uint8Array(128), new Int32Array(1)];
+    libc.symbols.getpeername(Number(name), address, Uint32Array.of(address.length));
+    if (new DataView(address.buffer).getUint16(2) !== port) return [];
+    libc.symbols.getsockopt(Number(name), IPPROTO_TCP, TCP_NODELAY, value, Uint32Array.of(4));
+    return [...value];
+  });
+  libc.close();
+  return found;
+}
+
+Deno.test({
+  name: "a daemon sends its calls to etcd over TLS without Nagle's delay",
+  ignore: NO_ETCD !== undefined || NO_OPENSSL,
+  async fn() {
+    using directory = temporaryDirectory();
+    makeCertificates(directory.path);
+    const { cluster, flags } = await startSecured(directory.path);
+    await using _cluster = cluster;
+    await using daemon = await startDaemon(directory.path, flags);
+    await using client = await connect(daemon.url);
+    await client.acquire("x");
+    deepEqual(new Set(noDelayTowards(Number(new URL(cluster.urls).port))), new Set([1]));
+  },
+});

@@ -1,0 +1,264 @@
+/**
+ * A cluster without a majority, and a daemon that is cut off from one: nothing is granted, holders are told
+ * before their locks can be given away, and all goes on by itself afterwards.
+ *
+ * @module
+ */
+import { deepEqual, equal, ok, rejects } from "node:assert/strict";
+import { connect, type Lock, LockError } from "../../../client/mod.ts";
+import { SILENT_LOG } from "../../../server/runtime/log.ts";
+import { ClusterStorm } from "../../support/cluster_storm.ts";
+import { runCommand } from "../../support/command.ts";
+import { startDaemonProcess, startOnEtcd, temporaryDirectory } from "../../support/daemon.ts";
+import { EtcdCluster, NO_ETCD } from "../../support/etcd_cluster.ts";
+import { askGateway } from "../../support/etcd_operator.ts";
+import { eventually, within } from "../../support/eventually.ts";
+import { FakeEtcd } from "../../support/fake_etcd.ts";
+import { connectRaw } from "../../support/raw_peer.ts";
+import { RestPeer } from "../../support/rest_peer.ts";
+import { randomFrom } from "../../support/random.ts";
+import { pause } from "../../support/storm_players.ts";
+
+const LONG_MS = 30_000;
+
+/** When a lock is lost. */
+function loss(lock: Lock): Promise<number> {
+  return new Promise((resolve) => lock.signal.addEventListener("abort", () => resolve(performance.now())));
+}
+
+Deno.test({
+  name:
+    "[I-1] [I-17] without a majority nothing is granted, sessions without a grace lose their locks and are told, those with one keep them",
+  ignore: NO_ETCD !== undefined,
+  async fn() {
+    using directory = temporaryDirectory();
+    await using storm = await ClusterStorm.open(directory.path, randomFrom(1));
+    const [first, second] = storm.servers(0);
+    await using bound = await connect(first!, { name: "bound", reconnect: false });
+    await using lasting = await connect(storm.servers(0), { name: "lasting", grace: 15_000 });
+    await using other = await connect(second!, { name: "other", grace: 15_000 });
+    const lost = await bound.acquire("bound");
+    const kept = await lasting.acquire("lasting");
+    const told = loss(lost);
+    const next = other.acquire("bound").then((lock) => ({ lock, ms: performance.now() }));
+    // When the test fails before.
+    next.catch(() => {});
+    await pause(300);
+    const [one, two] = storm.cluster.members;
+    const fromMs = performance.now();
+    await Promise.all([one!.kill(), two!.kill()]);
+    await rejects(within("a try is answered", other.tryAcquire("new"), 3_000), (error) => {
+      return error instanceof LockError && error.code === "STORE_UNAVAILABLE";
+    });
+    const lostMs = await within("the holder is told", told, LONG_MS);
+    await pause(1_000);
+    one!.start();
+    two!.start();
+    const backMs = performance.now();
+    const { lock, ms } = await within("the wait has kept its place", next, LONG_MS);
+    ok(ms > lostMs, "nobody has it before its holder was told");
+    ok(lock.token > lost.token);
+    await within("locks are granted again", eventuallyAcquire(() => lasting.acquire("new")), LONG_MS);
+    const gapMs = Math.round(performance.now() - backMs);
+    equal(kept.signal.aborted, false, "a session with a grace has kept its lock");
+    deepEqual((await other.who("lasting")).held.map(({ token }) => token), [kept.token]);
+    await kept.release();
+    console.log(
+      `majority killed for ${Math.round(backMs - fromMs)} ms: told after ${
+        Math.round(lostMs - fromMs)
+      } ms, ` +
+        `next holder after ${Math.round(ms - lostMs)} ms more, in service ${gapMs} ms after the members`,
+    );
+  },
+});
+
+Deno.test({
+  name:
+    "[I-1] [I-6] a daemon that is cut off from etcd loses the locks of sessions without a grace before others get them, and its clients with one go on elsewhere",
+  ignore: NO_ETCD !== undefined,
+  async fn() {
+    using directory = temporaryDirectory();
+    await using storm = await ClusterStorm.open(directory.path, randomFrom(1));
+    const [first, second] = storm.servers(0);
+    await using bound = await connect(first!, { name: "bound", reconnect: false });
+    await using lasting = await connect(storm.servers(0), { name: "lasting", grace: 15_000 });
+    await using other = await connect(second!, { name: "other", grace: 15_000 });
+    const lost = await bound.acquire("bound");
+    const kept = await lasting.acquire("lasting");
+    const told = loss(lost);
+    const next = other.acquire("bound").then((lock) => ({ lock, ms: performance.now() }));
+    // When the test fails before.
+    next.catch(() => {});
+    await pause(300);
+    const fromMs = performance.now();
+    for (const wire of storm.places[0]!.wires) wire.cut();
+    const lostMs = await within("the holder is told", told, LONG_MS);
+    const { lock, ms } = await within("the next one gets it", next, LONG_MS);
+    ok(ms > lostMs, "nobody has it before its holder was told");
+    ok(lock.token > lost.token);
+    // Its session is at another daemon by now, or is a moment later.
+    await within("the other session goes on elsewhere", kept.release(), LONG_MS);
+    equal(kept.signal.reason?.reason, undefined);
+    for (const wire of storm.places[0]!.wires) wire.mend();
+    await using back = await connect(first!, { name: "back" });
+    await within("the daemon serves again", eventuallyAcquire(() => back.acquire("again")), LONG_MS);
+    console.log(
+      `daemon cut off: told after ${Math.round(lostMs - fromMs)} ms, next holder after ${
+        Math.round(ms - lostMs)
+      } ms more`,
+    );
+  },
+});
+
+Deno.test({
+  name:
+    "[P-106] [I-15] a daemon that is cut off from etcd keeps no client from another one, neither waiters nor new ones",
+  ignore: NO_ETCD !== undefined,
+  async fn() {
+    using directory = temporaryDirectory();
+    await using storm = await ClusterStorm.open(directory.path, randomFrom(1));
+    const servers = storm.servers(0);
+    await using holder = await connect(servers[1]!);
+    await using waiter = await connect(servers);
+    const held = await holder.acquire("x");
+    const next = waiter.acquire("x");
+    // When the test fails before.
+    next.catch(() => {});
+    await eventually("it waits", async () => (await waiter.who("x")).waitingCount === 1);
+    for (const wire of storm.places[0]!.wires) wire.cut();
+    const health = `http://127.0.0.1:${storm.places[0]!.daemon.httpPort}/readyz`;
+    await eventually("it knows", async () => (await fetch(health, { method: "HEAD" })).status === 503);
+    await using fresh = await connect(servers);
+    const job = runCommand(servers.join(","), ["lock", "job", "-w", "3s", "--", "echo", "ran"]);
+    await held.release();
+    await within("all have their locks", Promise.all([next, fresh.acquire("y"), job]), LONG_MS);
+    deepEqual(await job, { code: 0, output: "ran\n", errors: "" });
+  },
+});
+
+Deno.test({
+  name:
+    "[I-15] a client without a grace waits on when its session has ended with its lease, as after a long outage",
+  ignore: NO_ETCD !== undefined,
+  async fn() {
+    await using cluster = await EtcdCluster.start({ members: 1 });
+    const [member] = cluster.members;
+    using directory = temporaryDirectory();
+    await using daemon = await startDaemonProcess(directory.path, ["--etcd", cluster.urls]);
+    await using holder = await connect(daemon.url);
+    await using waiter = await connect(daemon.url);
+    const held = await holder.acquire("x");
+    const next = waiter.acquire("x");
+    // When the test fails before.
+    next.catch(() => {});
+    const waits = { key: btoa("distrilock/w/"), range_end: btoa("distrilock/w0") };
+    const wait = () => askGateway(member!, "kv/range", waits).then(({ kvs }) => kvs?.[0]);
+    const { lease } = await eventually("it waits", wait);
+    await askGateway(member!, "lease/revoke", { ID: lease });
+    await eventually("it waits in another session", async () => {
+      const again = await wait();
+      return again !== undefined && again.lease !== lease;
+    });
+    await held.release();
+    await within("it is granted", next, LONG_MS);
+  },
+});
+
+Deno.test({
+  name: "[H-9] HTTP locks that are released while etcd does not answer leave nothing behind",
+  ignore: NO_ETCD !== undefined,
+  async fn() {
+    await using cluster = await EtcdCluster.start({ members: 1 });
+    const [member] = cluster.members;
+    using directory = temporaryDirectory();
+    const flags = ["--etcd", cluster.urls, "--http-locks-max", "4"];
+    await using daemon = await startDaemonProcess(directory.path, flags);
+    const peer = new RestPeer(daemon);
+    for (let round = 0; round < 3; round++) {
+      const grants = [
+        await peer.acquire({ name: "x", wait: 10_000 }),
+        await peer.acquire({ name: "y", wait: 10_000 }),
+      ];
+      member!.signal("SIGSTOP");
+      const released = await Promise.all(
+        grants.map(({ lock, key }) => peer.ask(`DELETE /v1/locks/${lock}`, { key })),
+      );
+      deepEqual(released.map(({ status }) => status), [503, 503]);
+      member!.signal("SIGCONT");
+    }
+    await eventually(
+      "all are free",
+      async () => (await peer.ask("GET /v1/status")).body.counts.sessions === 0,
+    );
+  },
+});
+
+Deno.test({
+  name: "[P-47] a kick that etcd does not confirm is answered so, and done when etcd is back",
+  ignore: NO_ETCD !== undefined,
+  async fn() {
+    await using cluster = await EtcdCluster.start({ members: 1 });
+    const [member] = cluster.members;
+    using directory = temporaryDirectory();
+    await using daemon = await startDaemonProcess(directory.path, ["--etcd", cluster.urls]);
+    const peer = new RestPeer(daemon);
+    const options = { grace: 60_000, reconnect: false };
+    await using one = await connect(daemon.url, options);
+    await using two = await connect(daemon.url, options);
+    await using three = await connect(daemon.url, { reconnect: false });
+    await using administrator = await connect(daemon.url);
+    await one.acquire(one.session);
+    await two.acquire(two.session, { atLeast: 3_000 });
+    await three.acquire(three.session, { atLeast: 3_000 });
+    member!.signal("SIGSTOP");
+    const [answer] = await Promise.all([
+      peer.ask("POST /v1/kick", { body: { session: two.session, reason: "it hangs" } }),
+      ...[one, three].map(({ session }) =>
+        rejects(administrator.administrator.kick(session, "it hangs"), { code: "STORE_UNAVAILABLE" })
+      ),
+    ]);
+    deepEqual([answer.status, answer.body.code], [503, "STORE_UNAVAILABLE"]);
+    member!.signal("SIGCONT");
+    for (const { session } of [one, two, three]) {
+      await (await administrator.acquire(session, { wait: 15_000 })).release();
+    }
+  },
+});
+
+Deno.test("[P-12] a bye that waits for etcd is answered, also when the time for a hello ends meanwhile", async () => {
+  const etcd = new FakeEtcd();
+  await using daemon = await startOnEtcd({ etcd, flags: ["--hello-timeout", "2s"] });
+  await using peer = await connectRaw(daemon, "tcp");
+  await peer.ask({ id: 2, op: "acquire", name: "a" });
+  etcd.isDown = true;
+  const answer = peer.ask({ id: 3, op: "bye" });
+  await pause(2_000);
+  etcd.isDown = false;
+  deepEqual(await answer, { id: 3, ok: true });
+});
+
+Deno.test("a daemon that stops warns if it leaves locks behind in etcd", async () => {
+  for (const isDown of [false, true]) {
+    const etcd = new FakeEtcd();
+    const warnings: string[] = [];
+    const log = { ...SILENT_LOG, warn: (event: string) => void warnings.push(event) };
+    await using started = await startOnEtcd({ etcd, log });
+    await using peer = await connectRaw(started, "tcp");
+    await peer.ask({ id: 2, op: "acquire", name: "a" });
+    etcd.isDown = isDown;
+    await started.daemon.stop();
+    equal(warnings.includes("daemon.stop_incomplete"), isDown);
+  }
+});
+
+async function eventuallyAcquire(acquire: () => Promise<Lock>): Promise<void> {
+  for (;;) {
+    try {
+      await (await acquire()).release();
+      return;
+    } catch (error) {
+      if (!(error instanceof LockError)) throw error;
+      await pause(50);
+    }
+  }
+}

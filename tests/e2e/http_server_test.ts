@@ -1,0 +1,868 @@
+// Connections that ask nothing make room for those that do, and what keeps locks alive is always answered.
+import { deepEqual, doesNotMatch, equal, match, ok, rejects } from "node:assert/strict";
+import { once } from "node:events";
+import { Socket } from "node:net";
+import { connect as connectTls } from "node:tls";
+import { connect } from "../../client/mod.ts";
+import { Port } from "../../server/net/port.ts";
+import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
+import { hasOpenssl, startTlsDaemon } from "../support/certificates.ts";
+import { type Place, startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
+import { openSockets, socketsBackTo } from "../support/descriptors.ts";
+import { eventually, within } from "../support/eventually.ts";
+import { readToEnd } from "../support/hostile_input.ts";
+import { NetSpaces, NO_SPACES, type Space } from "../support/net_spaces.ts";
+import { rawHttp, UPGRADE } from "../support/raw_http.ts";
+import { connectRaw, type Transport, TRANSPORTS } from "../support/raw_peer.ts";
+import { OPCODE, RawWebSocket, webSocketBytes } from "../support/raw_web_socket.ts";
+import { runTool } from "../support/tools.ts";
+
+const HELLO = { id: 1, op: "hello", version: 1 };
+
+/** An HTTP client with a lock, on connections that are new each time. */
+async function lockOverHttp({ httpPort }: Place, name: string) {
+  const ask = async (method: string, path: string, { key = "", body = {} } = {}) => {
+    const lines = [`${method} ${path} HTTP/1.1`, "Host: localhost", "Content-Type: application/json"];
+    const { status, text } = await rawHttp(
+      httpPort,
+      key ? [...lines, `Distrilock-Key: ${key}`] : lines,
+      JSON.stringify(body),
+    );
+    return { status, body: text.slice(text.indexOf("\r\n\r\n") + 4) };
+  };
+  const { lock, key } = JSON.parse((await ask("POST", "/v1/locks", { body: { name, ttl: 60_000 } })).body);
+  return {
+    ask,
+    renew: async () => (await ask("POST", `/v1/locks/${lock}/renew`, { key })).status,
+    release: async () => (await ask("DELETE", `/v1/locks/${lock}`, { key })).status,
+  };
+}
+
+Deno.test("[P-88] [I-11] thousands of silent connections keep nobody out: the oldest make room", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path, [
+    "--connections-max",
+    "300",
+    "--hello-timeout",
+    "1h",
+  ]);
+  await using holder = await connectRaw(daemon, "tcp");
+  await using page = await connectRaw(daemon, "websocket");
+  await holder.ask({ id: 2, op: "acquire", name: "held" });
+  await page.ask({ id: 2, op: "acquire", name: "on-page" });
+  const http = await lockOverHttp(daemon, "over-http");
+  const silent: Deno.TcpConn[] = [];
+  for (let round = 0; round < 20; round++) {
+    const ports = [daemon.httpPort, daemon.tcpPort];
+    silent.push(
+      ...await Promise.all(
+        Array.from({ length: 100 }, (_, index) => Deno.connect({ port: ports[index % 2]! })),
+      ),
+    );
+  }
+  equal((await http.ask("GET", "/livez")).status, 200);
+  equal(await http.renew(), 200);
+  await using late = await connectRaw(daemon, "tcp");
+  equal((await late.ask({ id: 2, op: "acquire", name: "late" })).ok, true);
+  for (const [peer, name] of [[holder, "held"], [page, "on-page"]] as const) {
+    equal((await peer.ask({ id: 3, op: "who", name })).heldCount, 1);
+  }
+  const cuts = daemon.log.filter(({ event }) => event === "connection.cut");
+  ok(cuts.length > 0 && cuts.length < 1_000, "told, and not for each");
+  for (const socket of silent) socket.close();
+});
+
+Deno.test("[P-88] connections that begin no TLS, or do not finish it, keep nobody out", {
+  ignore: !hasOpenssl(),
+}, async () => {
+  await using daemon = await startTlsDaemon(["--connections-max", "300", "--hello-timeout", "1h"]);
+  await using holder = await connect(daemon.url, { ca: daemon.ca });
+  const held = await holder.acquire("held");
+  // Each request has a new connection.
+  using client = Deno.createHttpClient({ caCerts: [daemon.ca], poolMaxIdlePerHost: 0 });
+  const ask = async (path: string, init: RequestInit = {}) => {
+    const response = await fetch(`https://localhost:${daemon.httpPort}${path}`, { client, ...init });
+    const text = await response.text();
+    ok(response.ok, `${path}: ${text}`);
+    return text;
+  };
+  const headers = { "content-type": "application/json" };
+  const body = JSON.stringify({ name: "over-http", ttl: 60_000 });
+  const { lock, key } = JSON.parse(await ask("/v1/locks", { method: "POST", headers, body }));
+  using silent = new DisposableStack();
+  for (let count = 0; count < 2_000; count++) {
+    const socket = silent.use(await Deno.connect({ port: count % 2 ? daemon.httpPort : daemon.tcpPort }));
+    // The head of a handshake record (RFC 8446 section 5.1).
+    if (count % 4 < 2) await socket.write(Uint8Array.of(22, 3, 1, 2, 0));
+  }
+  // First, since it tries again: until all are accepted, they can cut a newer one of their address.
+  await using late = await connect(daemon.url, { ca: daemon.ca });
+  ok(await late.tryAcquire("late"));
+  await ask("/livez");
+  await ask(`/v1/locks/${lock}/renew`, { method: "POST", headers: { "distrilock-key": key } });
+  ok(await held.verify());
+  ok(daemon.log.some(({ event }) => event === "connection.cut"), "they have made room");
+});
+
+Deno.test("[P-88] those that ask for pages without end, and do not read them, make room", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path, ["--connections-max", "4"]);
+  const deaf = await Promise.all(Array.from({ length: 8 }, () => Deno.connect({ port: daemon.httpPort })));
+  // More than the buffers of the kernel take.
+  const lines = ["GET /web/board.js HTTP/1.1", "Host: localhost", "Distrilock-Key: any", "", ""];
+  const requests = new TextEncoder().encode(lines.join("\r\n").repeat(1_000));
+  await Promise.all(deaf.map((socket) => socket.write(requests)));
+  equal((await rawHttp(daemon.httpPort, ["GET /v1/status HTTP/1.1", "Host: localhost"])).status, 200);
+  await using peer = await connectRaw(daemon, "tcp");
+  equal((await peer.ask({ id: 2, op: "acquire", name: "a" })).ok, true);
+  for (const socket of deaf) socket.close();
+});
+
+Deno.test("[H-23] a daemon that is full tells its health, and renews and releases locks", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path, ["--connections-max", "3"]);
+  const http = await lockOverHttp(daemon, "a");
+  const state = { body: { ID: "1" } };
+  equal((await http.ask("LOCK", "/terraform/prod", state)).status, 200);
+  await using _one = await connectRaw(daemon, "tcp");
+  await using _two = await connectRaw(daemon, "websocket");
+  await using _three = await connectRaw(daemon, "tcp");
+  await using fourth = await connectRaw(daemon, "tcp", { hello: false });
+  equal((await fourth.ask(HELLO)).error.code, "LIMIT");
+  equal((await http.ask("POST", "/v1/locks", { body: { name: "b" } })).status, 429);
+  equal((await http.ask("POST", "/v1/locks", { key: "any", body: { name: "b" } })).status, 429);
+  equal((await http.ask("UNLOCK", "/terraform/prod", state)).status, 200);
+  equal((await http.ask("GET", "/livez")).status, 200);
+  equal((await http.ask("GET", "/metrics")).status, 200);
+  equal(await http.renew(), 200);
+  equal(await http.release(), 200);
+});
+
+Deno.test("[H-23] [P-88] who waits with the keys of locks takes no more connections than there may be", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path, ["--connections-max", "3"]);
+  const http = await lockOverHttp(daemon, "a");
+  const locks: { lock: string; key: string }[] = [];
+  while (locks.length < 30) {
+    const { body } = await http.ask("POST", "/v1/locks", { body: { name: "a", mode: "NL", ttl: 60_000 } });
+    locks.push(JSON.parse(body));
+  }
+  const wait = JSON.stringify({ mode: "EX", wait: 600_000 });
+  let cut = 0;
+  const waits: Deno.TcpConn[] = [];
+  for (const { lock, key } of locks) {
+    const socket = await Deno.connect({ port: daemon.httpPort });
+    const head = [`POST /v1/locks/${lock}/convert HTTP/1.1`, "Host: localhost", `Distrilock-Key: ${key}`];
+    const type = ["Content-Type: application/json", `Content-Length: ${wait.length}`];
+    await socket.write(new TextEncoder().encode([...head, ...type, "", wait].join("\r\n")));
+    // The others are read from until they are closed below.
+    void readToEnd(socket).then(() => cut++, () => {});
+    waits.push(socket);
+    equal((await http.ask("GET", "/livez")).status, 200);
+  }
+  // 16 more than `connectionsMax` are open for requests like these.
+  await eventually("the others are cut", () => cut >= 30 - 3 - 16);
+  equal(await http.renew(), 200);
+  for (const socket of waits) socket.close();
+});
+
+Deno.test("[P-3] a WebSocket message that is too long is refused by its head, and who ignores the end is cut", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path);
+  using peer = await RawWebSocket.connect(daemon);
+  // Text of 60 MB, of which nothing comes.
+  await peer.write(Uint8Array.of(0x81, 0xff, 0, 0, 0, 0, 3, 0x93, 0x87, 0, 0, 0, 0, 0));
+  const { messages, status } = await within("a refusal", peer.hearToEnd());
+  deepEqual([messages.map((text) => JSON.parse(text).error.code), status], [["LIMIT"], 1009]);
+  equal(await within("a cut", peer.hear()), undefined);
+});
+
+Deno.test("HttpServer cuts connections that begin a request and do not end it, and none that is in use", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path, ["--request-timeout", "200ms"]);
+  await using inUse = await connectRaw(daemon, "websocket");
+  const slow = await Promise.all(
+    ["GET /", "GET /v1/status HTTP/1.1\r\nHost: loc", "POST /v1/status HTTP/1.1\r\n"].map(async (begun) => {
+      const socket = await Deno.connect({ port: daemon.httpPort });
+      await socket.write(new TextEncoder().encode(begun));
+      return socket;
+    }),
+  );
+  const trickle = setInterval(() => {
+    // Whoever is cut off in the middle is what this is about.
+    for (const socket of slow) void socket.write(new TextEncoder().encode("x")).catch(() => {});
+  }, 50);
+  const ends = slow.map((socket) => readToEnd(socket));
+  for (const end of ends) equal(await within("a cut", end), "");
+  clearInterval(trickle);
+  for (const socket of slow) socket.close();
+  equal((await inUse.ask({ id: 2, op: "acquire", name: "a" })).ok, true);
+  equal((await rawHttp(daemon.httpPort, ["GET /v1/status HTTP/1.1", "Host: localhost"])).status, 200);
+});
+
+Deno.test("HttpServer cuts connections that go on sending after an answer, but no request", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path, ["--request-timeout", "1s"]);
+  const cases = [["", "\r\n"], ["Transfer-Encoding: chunked\r\n", "1\r\na\r\n"]];
+  await Promise.all(cases.map(async ([header, more]) => {
+    using socket = await Deno.connect({ port: daemon.httpPort });
+    const send = (text = "") => socket.write(new TextEncoder().encode(text));
+    await send(`GET /livez HTTP/1.1\r\nHost: localhost\r\n${header}\r\n`);
+    // Whoever is cut off in the middle is what this is about.
+    const trickle = setInterval(() => void send(more).catch(() => {}), 50);
+    match(await within("a cut", readToEnd(socket)).finally(() => clearInterval(trickle)), /^HTTP\/1.1 200 /);
+  }));
+});
+
+Deno.test({
+  name:
+    "[H-20] connections from one address and port to two addresses of a daemon do not wait for each other",
+  ignore: NO_SPACES !== undefined,
+  async fn() {
+    using directory = temporaryDirectory();
+    using spaces = new NetSpaces(1);
+    const [{ host, through }] = spaces.all as [Space];
+    const second = host.replace(/2$/, "3");
+    await runTool("env", [...through, "ip", "address", "add", second, "dev", "net"]);
+    const flags = ["--http-address=0.0.0.0:80", "--insecure"];
+    await using _daemon = await startDaemonProcess(
+      directory.path,
+      flags,
+      {},
+      ["--allow-net=0.0.0.0"],
+      through,
+    );
+    const [one, other] = [new Socket(), new Socket()];
+    using _sockets = { [Symbol.dispose]: () => [one, other].forEach((socket) => socket.destroy()) };
+    const ask = async (socket: Socket, path: string) => {
+      socket.write(`GET ${path} HTTP/1.1\r\nHost: localhost\r\n\r\n`);
+      match(String(await within(path, once(socket, "data"))), /^HTTP\/1.1 200 /);
+    };
+    const from = { port: 80, localAddress: host.replace(/2$/, "1"), localPort: 1_000 };
+    await ask(one.connect({ ...from, host }), "/livez");
+    await ask(other.connect({ ...from, host: second }), "/livez");
+    // Its answer never ends.
+    await ask(one, "/v1/events");
+    await ask(other, "/livez");
+  },
+});
+
+/** What ends the HTTP of a connection, while its peer can go on sending. */
+const LAST_WORDS = {
+  "no HTTP": "\0\0\0",
+  "the preface of HTTP/2": "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
+  "a TCP client's hello": '{"id":1,"op":"hello"}\n',
+  "a bad header": "GET /nothing HTTP/1.1\r\nHost: localhost\r\nX\0: y\r\n\r\n",
+  "a long header": `GET /nothing HTTP/1.1\r\nX: ${"y".repeat(20_000)}`,
+  "a bad chunk": "POST /v1/locks HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\nx\r\n",
+  "a refused upgrade": `GET /nothing HTTP/1.1\r\nHost: localhost\r\n${UPGRADE.join("\r\n")}\r\n\r\n`,
+};
+
+for (const isTls of [false, true]) {
+  Deno.test({
+    name: `[I-10] what a refused peer goes on sending is part of no other's request${isTls ? " (TLS)" : ""}`,
+    ignore: isTls && !hasOpenssl(),
+    async fn() {
+      using directory = temporaryDirectory();
+      await using daemon = isTls ? await startTlsDaemon() : await startDaemonProcess(directory.path);
+      await using sockets = new AsyncDisposableStack();
+      const open = () => {
+        const options = { host: "127.0.0.1", port: daemon.httpPort, allowHalfOpen: true };
+        const socket = "ca" in daemon
+          ? connectTls({ ...options, ca: String(daemon.ca) })
+          : new Socket(options).connect(options);
+        // The daemon may cut one that it has refused.
+        return sockets.adopt(socket.on("error", () => {}), () => void socket.destroy());
+      };
+      const ask = async (socket: Socket, text = "GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n") => {
+        socket.write(text);
+        return String(await within("an answer", once(socket, "data"))).slice(0, 12);
+      };
+      const bystander = open();
+      await ask(bystander);
+      for (const [what, words] of Object.entries(LAST_WORDS)) {
+        const stranger = open();
+        match(await ask(stranger, words), /^HTTP\/1.1 40[04]|^{/, what);
+        const victim = open();
+        equal(await ask(victim), "HTTP/1.1 200", what);
+        // The victim's first line would become the value of this header.
+        stranger.end("GET /nothing HTTP/1.1\r\nX: ");
+        for (let turn = 0; turn < 5; turn++) await ask(bystander);
+        equal(await ask(victim), "HTTP/1.1 200", what);
+      }
+    },
+  });
+}
+
+Deno.test("[I-10] the half request of a peer that has left is part of no other's", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path);
+  const request =
+    "POST /nothing HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n0\r\nX: y\r\n";
+  for (let length = 1; length <= request.length; length++) {
+    using socket = await Deno.connect({ port: daemon.httpPort });
+    await socket.write(new TextEncoder().encode(request.slice(0, length)));
+    await socket.closeWrite();
+    await within("its end", readToEnd(socket));
+    equal((await rawHttp(daemon.httpPort, ["GET /livez HTTP/1.1", "Host: localhost"])).status, 200);
+  }
+});
+
+Deno.test("HttpServer passes requests and answers on as they are, small and large", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path);
+  const large = await rawHttp(daemon.httpPort, [
+    "POST /nowhere HTTP/1.1",
+    "Host: localhost",
+    "Content-Type: application/json",
+  ], "x".repeat(1_000_000));
+  equal(large.status, 404);
+  const pages = await Promise.all(
+    Array.from(
+      { length: 20 },
+      () => rawHttp(daemon.httpPort, ["GET /v1/status HTTP/1.1", "Host: localhost"]),
+    ),
+  );
+  for (const { status, text } of pages) {
+    equal(status, 200);
+    ok(JSON.parse(text.slice(text.indexOf("\r\n\r\n"))).uptime >= 0);
+  }
+});
+
+Deno.test("[P-61] a connection above connectionsPerAddressMax is told so, and closed", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path, ["--connections-per-address-max", "2"]);
+  for (const transport of ["tcp", "websocket"] as const) {
+    await using first = await connectRaw(daemon, transport);
+    await using second = await connectRaw(daemon, transport);
+    await using third = await connectRaw(daemon, transport, { hello: false });
+    const refused = await third.ask(HELLO);
+    equal(refused.error.code, "LIMIT");
+    ok(refused.error.message.includes("connectionsPerAddressMax"));
+    equal(await third.hear(), undefined);
+    equal((await first.ask({ id: 2, op: "ping" })).ok, true);
+    for (const peer of [first, second, third]) peer.end();
+    await eventually("they are gone", async () => {
+      await using probe = await connectRaw(daemon, transport, { hello: false });
+      return (await probe.ask({ id: 1, op: "hello", version: 1 }))?.ok;
+    });
+  }
+});
+
+Deno.test("[P-61] one address leaves room for others also when --connections-max is low", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path, ["--connections-max", "8"]);
+  await using peers = new AsyncDisposableStack();
+  for (let count = 0; count < 6; count++) peers.use(await connectRaw(daemon, "tcp"));
+  await using refused = await connectRaw(daemon, "tcp", { hello: false });
+  match((await refused.ask(HELLO)).error.message, /6 from its address are open/);
+});
+
+Deno.test("[H-23] [P-88] an address that has all its connections can renew and check the daemon's health", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path, ["--connections-per-address-max", "2"]);
+  const http = await lockOverHttp(daemon, "a");
+  await using _first = await connectRaw(daemon, "tcp");
+  await using _second = await connectRaw(daemon, "tcp");
+  using slow = await Deno.connect({ port: daemon.httpPort });
+  deepEqual(await Promise.all([1, 2, 3, 4].map(() => http.renew())), [200, 200, 200, 200]);
+  await using third = await connectRaw(daemon, "tcp", { hello: false });
+  match((await third.ask(HELLO)).error.message, /connectionsPerAddressMax/);
+  equal((await http.ask("POST", "/v1/locks", { body: { name: "b" } })).status, 429);
+  await slow.write(new TextEncoder().encode("GET /livez HTTP/1.0\r\n\r\n"));
+  match(await readToEnd(slow), /^HTTP\/1.1 200 /);
+});
+
+for (
+  const [limit, seats, flags] of [
+    ["connectionsPerAddressMax", 2, ["--connections-per-address-max", "2"]],
+    ["is connectionsMax", 2, ["--connections-max", "2", "--connections-per-address-max", "9"]],
+    ["share of connectionsMax", 7, ["--connections-max", "8", "--connections-per-address-max", "9"]],
+  ] as const
+) {
+  Deno.test(`[P-61] a session keeps its seat for a resume, and gets no second one (${limit})`, async () => {
+    using directory = temporaryDirectory();
+    const keys = `${directory.path}/keys`;
+    writeAccessKeys(keys, { ana: "read,acquire,admin:*" });
+    await using daemon = await startDaemon(directory.path, [...flags, "--access-keys", keys]);
+    await using stack = new AsyncDisposableStack();
+    const hello = async (transport: Transport, more = {}) => {
+      const peer = stack.use(await connectRaw(daemon, transport, { hello: false }));
+      return { peer, answer: await peer.ask({ ...HELLO, accessKey: testAccessKey("ana"), ...more }) };
+    };
+    const { peer: admin } = await hello("tcp");
+    for (let count = 2; count < seats; count++) await hello("tcp");
+    let holder = await hello("tcp", { grace: 60_000 });
+    const resume = { session: holder.answer.session, secret: holder.answer.secret };
+    await holder.peer.ask({ id: 2, op: "acquire", name: "a" });
+    const breakOff = () => {
+      holder.peer.end();
+      return eventually("it is detached", async () => {
+        return JSON.stringify(await admin.ask({ id: 2, op: "sessions" })).includes("detached");
+      });
+    };
+    let id = 2;
+    for (const transport of TRANSPORTS) {
+      for (const isNoticed of [false, true]) {
+        if (isNoticed) await breakOff();
+        const guess = { id: ++id, resume: { ...resume, secret: "x".repeat(resume.secret.length) } };
+        for (const more of [{}, guess]) {
+          match((await hello(transport, more)).answer.error.message, RegExp(limit));
+        }
+        holder = await hello(transport, { id, resume });
+        equal(holder.answer.locks?.length, 1);
+        match((await hello(transport, { id, resume })).answer.error.message, RegExp(limit));
+      }
+    }
+    // Nothing is kept for one that has nothing to lose.
+    await holder.peer.ask({ id: ++id, op: "release", lock: 2 });
+    await breakOff();
+    holder = await hello("tcp", { grace: 60_000 });
+    equal((await holder.peer.ask({ id: 2, op: "acquire", name: "a" })).ok, true);
+    const kick = (session: string) => admin.ask({ id: 3, op: "kick", session, reason: "gone" });
+    equal((await kick(resume.session)).ok, true);
+    // Nor for one that has ended.
+    await breakOff();
+    equal((await kick(holder.answer.session)).ok, true);
+    equal((await hello("tcp")).answer.ok, true);
+  });
+}
+
+Deno.test("[P-61] a seat is kept for the time of a hello, not for a long grace", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path, ["--connections-max", "1", "--hello-timeout", "1s"]);
+  await using holder = await connectRaw(daemon, "tcp", { hello: false });
+  await holder.ask({ ...HELLO, grace: 600_000 });
+  equal((await holder.ask({ id: 2, op: "acquire", name: "a" })).ok, true);
+  holder.end();
+  await eventually("it is free", async () => {
+    await using next = await connectRaw(daemon, "tcp", { hello: false });
+    return (await next.ask(HELLO)).ok;
+  });
+});
+
+Deno.test("[P-61] one subject has a share of the connections, on every interface", async () => {
+  using directory = temporaryDirectory();
+  const keys = `${directory.path}/keys`;
+  writeAccessKeys(keys, { eve: "read,acquire:*", "eve+2": "read,acquire:*", ana: "read,acquire:*" });
+  const limits = ["--connections-max", "8", "--connections-per-address-max", "8"];
+  await using daemon = await startDaemon(directory.path, [...limits, "--access-keys", keys]);
+  await using stack = new AsyncDisposableStack();
+  const hello = async (subject: string, transport: Transport) => {
+    const peer = stack.use(await connectRaw(daemon, transport, { hello: false }));
+    const { error } = await peer.ask({ id: 1, op: "hello", version: 1, accessKey: testAccessKey(subject) });
+    return { peer, refusal: error && `${error.code} ${error.message}` };
+  };
+  const { peer: first } = await hello("eve", "tcp");
+  await first.ask({ id: 2, op: "acquire", name: "a" });
+  for (let count = 1; count < 7; count++) equal((await hello("eve", "websocket")).refusal, undefined);
+
+  const excess = "Cannot take the connection: eve has 7 of 8, which is its share of connectionsMax";
+  for (const transport of TRANSPORTS) {
+    const { peer, refusal } = await hello("eve+2", transport);
+    deepEqual([refusal, await peer.hear()], [`LIMIT ${excess}`, undefined]);
+  }
+  using text = await Deno.connect({ port: daemon.tcpPort });
+  await text.write(new TextEncoder().encode(`AUTH ${testAccessKey("eve")} 1\nTRY b 1000 2\n`));
+  match(await readToEnd(text), new RegExp(`^ERR 2 .*${excess}$`, "m"));
+  const old = new WebSocket(`ws://127.0.0.1:${daemon.httpPort}/distrilock`, [
+    "distrilock",
+    `bearer.${testAccessKey("eve")}`,
+  ]);
+  const heard: string[] = [];
+  // It counts before its first request.
+  old.onmessage = ({ data }) => heard.push(data);
+  await within("the end of the WebSocket", new Promise((resolve) => old.onclose = resolve));
+  match(heard.join(), new RegExp(excess));
+
+  // A wait over HTTP is taken, but makes room for others.
+  using waits = await Deno.connect({ port: daemon.httpPort });
+  const body = JSON.stringify({ name: "a", wait: 600_000 });
+  const head = [
+    "POST /v1/locks HTTP/1.1",
+    "Host: localhost",
+    `Authorization: Bearer ${testAccessKey("eve")}`,
+  ];
+  const type = ["Content-Type: application/json", `Content-Length: ${body.length}`];
+  await waits.write(new TextEncoder().encode([...head, ...type, "", body].join("\r\n")));
+  await eventually(
+    "it waits",
+    async () => (await first.ask({ id: 3, op: "who", name: "a" })).waitingCount > 0,
+  );
+  const ana = await hello("ana", "tcp");
+  equal(ana.refusal, undefined);
+
+  for (const peer of [first, ana.peer]) await peer.ask({ id: 4, op: "bye" });
+  await eventually("room for eve", async () => (await hello("eve", "tcp")).refusal === undefined);
+});
+
+Deno.test("[H-20] a client that pipelines requests with bodies without end is cut", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path);
+  const http = await lockOverHttp(daemon, "a");
+  using socket = await Deno.connect({ port: daemon.httpPort });
+  const head = (length: number) =>
+    `POST /v1/locks HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: ${length}\r\n\r\n`;
+  const waits = JSON.stringify({ name: "a", wait: 600_000 });
+  await socket.write(new TextEncoder().encode(head(waits.length) + waits + head(1)));
+  // Each piece has the end of one request and the head of the next one.
+  const piece = new TextEncoder().encode(`x${head(1)}`.repeat(100));
+  await rejects(async () => {
+    for (let count = 0; count < 100; count++) {
+      await socket.write(piece);
+      equal(await http.renew(), 200);
+    }
+  }, (error) => error instanceof Deno.errors.BrokenPipe || error instanceof Deno.errors.ConnectionReset);
+});
+
+Deno.test("[H-7] a wait ends with its connection, though a request for a WebSocket has followed it", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path);
+  const http = await lockOverHttp(daemon, "a");
+  using socket = await Deno.connect({ port: daemon.httpPort });
+  const body = JSON.stringify({ name: "a", wait: 600_000 });
+  const head = ["POST /v1/locks HTTP/1.1", "Host: localhost", "Content-Type: application/json"];
+  const upgrade = ["GET /v1/ws HTTP/1.1", "Host: localhost", ...UPGRADE, "", ""].join("\r\n");
+  await socket.write(
+    new TextEncoder().encode([...head, `Content-Length: ${body.length}`, "", body + upgrade].join("\r\n")),
+  );
+  await socket.closeWrite();
+  equal(await within("the end", readToEnd(socket)), "");
+  await eventually(
+    "nobody waits",
+    async () => JSON.parse((await http.ask("GET", "/v1/names/a")).body).waitingCount === 0,
+  );
+});
+
+Deno.test("[I-11] bodies in chunks of one byte take no more memory than others, whether or not they are read", async () => {
+  using directory = temporaryDirectory();
+  const environment = { DENO_V8_FLAGS: "--max-old-space-size=100" };
+  await using daemon = await startDaemonProcess(directory.path, ["--hello-timeout", "1h"], environment);
+  const http = await lockOverHttp(daemon, "a");
+  await using stack = new AsyncDisposableStack();
+  for (const line of ["POST /v1/locks", "GET /getLock/a?timeout=600"]) {
+    const head = `${line} HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n`;
+    const bytes = new TextEncoder().encode(head + "1\r\nx\r\n".repeat(60_000));
+    for (let count = 0; count < 20; count++) {
+      const socket = stack.use(await Deno.connect({ port: daemon.httpPort }));
+      for (let sent = 0; sent < bytes.length;) sent += await socket.write(bytes.subarray(sent));
+    }
+  }
+  // It is parsed last, since it is the longest.
+  const spaces = "1\r\n \r\n".repeat(65_000);
+  const last = stack.use(await Deno.connect({ port: daemon.httpPort }));
+  const head = [
+    "POST /v1/locks HTTP/1.1",
+    "Host: localhost",
+    "Content-Type: application/json",
+    "Connection: close",
+  ];
+  const text = [...head, "Transfer-Encoding: chunked", "", `${spaces}c`, '{"name":"b"}', "0", "", ""].join(
+    "\r\n",
+  );
+  const bytes = new TextEncoder().encode(text);
+  for (let sent = 0; sent < bytes.length;) sent += await last.write(bytes.subarray(sent));
+  match(await readToEnd(last), /^HTTP\/1.1 201 /);
+  equal(await http.renew(), 200);
+});
+
+Deno.test("[H-20] a client that pipelines without end behind a request that waits is cut", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path);
+  const http = await lockOverHttp(daemon, "a");
+  using greedy = await Deno.connect({ port: daemon.httpPort });
+  const waits = JSON.stringify({ name: "a", wait: 600_000 });
+  const lines = ["POST /v1/locks HTTP/1.1", "Host: localhost", "Content-Type: application/json"];
+  const first = [...lines, `Content-Length: ${waits.length}`, "", waits].join("\r\n");
+  await greedy.write(new TextEncoder().encode(first));
+  const many = new TextEncoder().encode("GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n".repeat(1_000));
+  const pipeline = async () => {
+    while (true) await greedy.write(many);
+  };
+  await within("the cut", rejects(pipeline()));
+  equal((await http.ask("GET", "/livez")).status, 200);
+  equal(await http.renew(), 200);
+  await eventually("nobody waits", async () => {
+    return JSON.parse((await http.ask("GET", "/v1/names/a")).body).waitingCount === 0;
+  });
+});
+
+Deno.test("[P-86] [H-20] what thousands of requests in one piece ask for holds nobody else up", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path);
+  const http = await lockOverHttp(daemon, "a");
+  const request = "GET /x HTTP/1.1\r\nHost: localhost\r\n";
+  const many = new TextEncoder().encode(
+    `${request}\r\n`.repeat(1_699) + `${request}Connection: close\r\n\r\n`,
+  );
+  await using stack = new AsyncDisposableStack();
+  const readings: Promise<number>[] = [];
+  await Promise.all(Array.from({ length: 20 }, async () => {
+    const socket = stack.use(await Deno.connect({ port: daemon.httpPort }));
+    readings.push(readToEnd(socket).then((text) => text.split("HTTP/1.1 404").length - 1));
+    for (let sent = 0; sent < many.length;) sent += await socket.write(many.subarray(sent));
+  }));
+  let isDone = false;
+  const all = Promise.all(readings).finally(() => isDone = true);
+  let renewals = 0;
+  for (; !isDone; renewals++) equal(await http.renew(), 200);
+  deepEqual(await all, readings.map(() => 1_700));
+  ok(renewals > 10, `${renewals} renewals were answered meanwhile`);
+});
+
+Deno.test("who asks for a WebSocket that there is not is told, and leaves no descriptor", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path);
+  const before = openSockets(daemon.pid);
+  using socket = await Deno.connect({ port: daemon.httpPort });
+  const lines = ["GET /nowhere HTTP/1.1", "Host: localhost", ...UPGRADE, "", ""];
+  await socket.write(new TextEncoder().encode(lines.join("\r\n")));
+  match(await within("the answer", readToEnd(socket)), /^HTTP\/1.1 404 /);
+  // The client has not closed its end.
+  await socketsBackTo(before, daemon.pid);
+});
+
+Deno.test("a client that does not read its answers is cut, and counts as busy no longer", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path, ["--request-timeout", "1s"]);
+  const before = openSockets(daemon.pid);
+  using deaf = await Deno.connect({ port: daemon.httpPort });
+  // More than the buffers of the kernel take.
+  const requests = "GET /v1/openapi.json HTTP/1.1\r\nHost: localhost\r\n\r\n".repeat(1_000);
+  await deaf.write(new TextEncoder().encode(requests));
+  await eventually("a connection", () => openSockets(daemon.pid) > before);
+  await socketsBackTo(before, daemon.pid);
+});
+
+Deno.test("a request before that for a WebSocket is answered before it", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path);
+  using socket = await Deno.connect({ port: daemon.httpPort });
+  const lines = ["GET /v1/status HTTP/1.1", "Host: localhost", "", "GET /v1/ws HTTP/1.1", "Host: localhost"];
+  const hello = webSocketBytes({
+    opcode: OPCODE.text,
+    payload: new TextEncoder().encode('{"id":1,"op":"hello","version":1}'),
+  });
+  const close = webSocketBytes({ opcode: OPCODE.close, payload: new Uint8Array(0) });
+  await socket.write(new TextEncoder().encode([...lines, ...UPGRADE, "", ""].join("\r\n")));
+  // In one packet: the answer to the hello goes before the end.
+  await socket.write(new Uint8Array([...hello, ...close]));
+  const text = await within("the end", readToEnd(socket));
+  match(text, /^HTTP\/1.1 200 [^]*HTTP\/1.1 101 [^]*"id":1,"ok":true/);
+});
+
+const ODD_REQUESTS = [
+  ["an unknown expectation", ["Host: localhost", "Expect: more"], 200],
+  ["no host", [], 400],
+] as const;
+
+for (const [what, headers, status] of ODD_REQUESTS) {
+  Deno.test(`[H-1] [P-60] a request with ${what} is answered in its turn, and within the limits`, async () => {
+    using directory = temporaryDirectory();
+    await using daemon = await startDaemonProcess(directory.path);
+    const before = openSockets(daemon.pid);
+    const odd = ["GET /livez HTTP/1.1", ...headers, "", ""].join("\r\n");
+    const upgrade = ["GET /nowhere HTTP/1.1", "Host: localhost", ...UPGRADE, "", ""].join("\r\n");
+    using socket = await Deno.connect({ port: daemon.httpPort });
+    await socket.write(new TextEncoder().encode(odd + odd + upgrade));
+    const text = await within("the end", readToEnd(socket));
+    deepEqual([...text.matchAll(/HTTP\/1.1 (\d+)/g)].map(([, code]) => Number(code)), [status, status, 404]);
+    using deaf = await Deno.connect({ port: daemon.httpPort });
+    const many = new TextEncoder().encode(odd.repeat(1_000));
+    await rejects(async () => {
+      for (let sent = 0; sent < 1_000 * many.length;) {
+        sent += await deaf.write(many.subarray(sent % many.length));
+      }
+    }, (error) => error instanceof Deno.errors.BrokenPipe || error instanceof Deno.errors.ConnectionReset);
+    await socketsBackTo(before, daemon.pid);
+  });
+}
+
+Deno.test("HttpServer answers a request that offers to go on with another protocol", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path);
+  const offer = ["Connection: Upgrade, HTTP2-Settings", "Upgrade: h2c", "HTTP2-Settings: AAEAAEAAAAIAAAAA"];
+  const { status, text } = await rawHttp(daemon.httpPort, [
+    "GET /livez HTTP/1.1",
+    "Host: localhost",
+    ...offer,
+  ]);
+  equal(status, 200, text);
+});
+
+Deno.test("[I-10] [H-20] a request whose end a proxy may see elsewhere is the last of its connection", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path);
+  const post = (path: string, body: string, more = "") =>
+    `POST ${path} HTTP/1.1\r\nHost: localhost\r\n${more}Content-Type: application/json\r\n` +
+    `Content-Length: ${body.length}\r\n\r\n${body}`;
+  const offer = "Connection: upgrade\r\nUpgrade: h2c\r\n";
+  const chunked = (version: string, coding: string) =>
+    `POST /nothing HTTP/${version}\r\nHost: localhost\r\nConnection: keep-alive\r\n` +
+    `Transfer-Encoding: ${coding}\r\n\r\n0\r\n\r\n`;
+  const acquire = post("/v1/locks", '{"name":"smuggled"}');
+  for (
+    const first of [
+      post("/nothing", "abc", offer),
+      post("/nothing", "abc", `Proxy-${offer}`),
+      post("/nothing", "abc", "Connection: upgrade\r\nUpgrade:\r\n"),
+      post("/nothing", "abc", "a:b\r\n".repeat(2_100) + offer),
+      post("/nothing", "abc", "Transfer-Encoding:\r\n"),
+      chunked("1.1", "x, chunked"),
+      chunked("1.0", "chunked"),
+    ]
+  ) {
+    for (const rest of [post("/nothing", acquire), acquire]) {
+      using socket = await Deno.connect({ port: daemon.httpPort });
+      await socket.write(new TextEncoder().encode(first + rest));
+      const text = await within("the end of the connection", readToEnd(socket));
+      equal(text.match(/HTTP\/1.1 \d+/g)?.length, 1, text);
+      match(text, /^connection: close\r$/im);
+    }
+  }
+  await using observer = await connectRaw(daemon, "tcp");
+  equal((await observer.ask({ id: 2, op: "who", name: "smuggled" })).heldCount, 0);
+});
+
+Deno.test("[H-9] [P-38] a request that is refused for the bytes behind it is not carried out", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path);
+  await using observer = await connectRaw(daemon, "tcp");
+  const { ask } = await lockOverHttp(daemon, "other");
+  const { lock, key } = JSON.parse((await ask("POST", "/v1/locks", { body: { name: "held" } })).body);
+  const head =
+    `Host: localhost\r\nIdempotency-Key: k\r\nDistrilock-Key: ${key}\r\nContent-Type: application/json`;
+  let id = 2;
+  for (
+    const [line, body, name, modes] of [
+      ["POST /v1/locks", '{"name":"x"}', "x", []],
+      ["POST /v1/locks", '{"name":"x","atLeast":60000}', "x", []],
+      ["LOCK /terraform/x", '{"ID":"1"}', "terraform/x", []],
+      [`POST /v1/locks/${lock}/convert`, '{"mode":"NL"}', "held", ["EX"]],
+    ] as const
+  ) {
+    using socket = await Deno.connect({ port: daemon.httpPort });
+    const text = `${line} HTTP/1.1\r\n${head}\r\nContent-Length: ${body.length}\r\n\r\n${body}\0`;
+    await socket.write(new TextEncoder().encode(text));
+    match(await within("the refusal", readToEnd(socket)), /^HTTP\/1.1 400 /);
+    const { held } = await observer.ask({ id: id++, op: "who", name });
+    deepEqual(held.map(({ mode }: { mode: string }) => mode), modes, body);
+  }
+});
+
+Deno.test("a request that was answered before its body gets no second answer for a fault in that", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path);
+  for (const line of ["POST /nothing", "GET /livez", "GET /v1/events"]) {
+    for (const fault of ["no chunk\r\n", "5\r\nab"]) {
+      using socket = await Deno.connect({ port: daemon.httpPort });
+      const send = (text: string) => socket.write(new TextEncoder().encode(text));
+      await send(`${line} HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n`);
+      await within("the answer", socket.read(new Uint8Array("HTTP/1.1".length)));
+      await send(fault);
+      await socket.closeWrite();
+      doesNotMatch(await within("the end", readToEnd(socket)), /HTTP\/1.1/, line);
+    }
+  }
+});
+
+Deno.test("a connection that was reset before it is accepted holds up no other, and counts as no failure", async () => {
+  const port = Port.open({ hostname: "127.0.0.1", port: 0 });
+  for (let count = 0; count < 20; count++) {
+    const socket = new Socket();
+    const { promise, resolve } = Promise.withResolvers<void>();
+    socket.on("close", () => resolve());
+    socket.connect(port.addr.port, "127.0.0.1", () => socket.resetAndDestroy());
+    await promise;
+  }
+  const failures: unknown[] = [];
+  using late = await Deno.connect({ port: port.addr.port });
+  const served = port.serve((socket) => {
+    // One of the others may be accepted before its reset has arrived.
+    if (socket.remoteAddr.port === late.localAddr.port) port.close();
+    socket.close();
+    return Promise.resolve();
+  }, {
+    acceptFailed: (_port, error) => void failures.push(error),
+    cameToWrongPort() {},
+    timeForTls: () => undefined,
+    scheduler: { nextLook: () => Promise.resolve(), run: () => undefined },
+  });
+  await within("the accept", served);
+  deepEqual(failures, []);
+});
+
+Deno.test("health checks that reset their connections are no reason for a warning", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path);
+  const sockets = openSockets(daemon.pid);
+  const checks = [
+    [daemon.tcpPort, ""],
+    [daemon.tcpPort, `${JSON.stringify(HELLO)}\n`],
+    [daemon.httpPort, ""],
+    [daemon.httpPort, "GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n"],
+  ] as const;
+  const logged = daemon.log.length;
+  for (const [port, text] of checks) {
+    const socket = new Socket().connect(port, "127.0.0.1");
+    await eventually("it is accepted", () => openSockets(daemon.pid) > sockets);
+    if (text) await Promise.all([once(socket, "data"), socket.write(text)]);
+    await once(socket.resetAndDestroy(), "close");
+    await socketsBackTo(sockets, daemon.pid);
+  }
+  daemon.kill("SIGTERM");
+  await eventually("its last line", () => daemon.log.some(({ event }) => event === "daemon.stopped"));
+  deepEqual(daemon.log.slice(logged).filter(({ level }) => level !== "info"), []);
+});
+
+Deno.test("a wait outlasts --request-timeout, also behind an answered request of its connection", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path, ["--request-timeout", "1s"]);
+  const holder = await lockOverHttp(daemon, "a");
+  const health = "GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n";
+  const body = JSON.stringify({ name: "a", mode: "PR", wait: 600_000 });
+  const head = ["POST /v1/locks HTTP/1.1", "Host: localhost", "Content-Type: application/json"];
+  const wait = [...head, `Content-Length: ${body.length}`, "Connection: close", "", body].join("\r\n");
+  using sockets = new DisposableStack();
+  const send = async (first: string, second = "") => {
+    const socket = sockets.use(await Deno.connect({ port: daemon.httpPort }));
+    await socket.write(new TextEncoder().encode(first));
+    await socket.read(new Uint8Array(4_096));
+    await socket.write(new TextEncoder().encode(second));
+    return socket;
+  };
+  const waiters = [await send(health + wait), await send(health, wait)];
+  // Two that came later and ask no more are cut, one after the other: then every time of the port is over.
+  for (const which of ["first", "second"]) await within(`the ${which} cut`, readToEnd(await send(health)));
+  equal(await holder.release(), 200);
+  for (const socket of waiters) match(await within("its grant", readToEnd(socket)), /HTTP\/1.1 201 /);
+});
+
+Deno.test("[P-61] one address cannot have all connections when descriptors allow fewer than were asked", async () => {
+  using directory = temporaryDirectory();
+  const flags = ["--connections-max", "2000000000", "--connections-per-address-max", "1999999999"];
+  await using daemon = await startDaemon(directory.path, flags);
+  await using peer = await connectRaw(daemon, "tcp");
+  const { connectionsMax, connectionsPerAddressMax } = (await peer.ask({ id: 2, op: "status" })).limits;
+  equal(connectionsPerAddressMax, Math.ceil(connectionsMax * 3 / 4));
+});
+
+Deno.test("both ports accept connections again after a time without free descriptors", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path);
+  const limitFiles = async (softLimit: number) => {
+    const args = [`--pid=${daemon.pid}`, `--nofile=${softLimit}:`];
+    ok((await new Deno.Command("prlimit", { args }).output()).success);
+  };
+  await limitFiles(3);
+  const late = [await Deno.connect({ port: daemon.httpPort }), await Deno.connect({ port: daemon.tcpPort })];
+  await eventually("a failed accept", () => daemon.log.some(({ event }) => event === "tcp.accept_failed"));
+  await limitFiles(1_024);
+  equal(
+    (await within("the health", rawHttp(daemon.httpPort, ["GET /livez HTTP/1.1", "Host: localhost"]))).status,
+    200,
+  );
+  await using peer = await connectRaw(daemon, "tcp");
+  equal((await peer.ask({ id: 2, op: "ping" })).ok, true);
+  for (const socket of late) socket.close();
+});

@@ -1,0 +1,304 @@
+// Leadership: one candidate leads, its loss ends its work, the next one goes on, and others learn who it is.
+import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
+import { fileURLToPath } from "node:url";
+import { type Client, connect, type Leader, type Term } from "../../client/mod.ts";
+import { SYSTEM_CLOCK } from "../../server/runtime/clock.ts";
+import { type Command, runCommand, startCommand } from "../support/command.ts";
+import { startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
+import { EtcdCluster, NO_ETCD } from "../support/etcd_cluster.ts";
+import { eventually, within } from "../support/eventually.ts";
+import { countCalls } from "../support/stage_steps.ts";
+
+const EXAMPLE = fileURLToPath(new URL("../../examples/scheduler.ts", import.meta.url));
+
+/** Follows who leads, until the end of the test. */
+function follow(
+  client: Client,
+  signal: AbortSignal,
+): { readonly told: (string | null)[]; end: Promise<void> } {
+  const told: (string | null)[] = [];
+  const read = async () => {
+    for await (const found of client.leader("scheduler", { signal })) told.push(textOf(found));
+  };
+  const end = read();
+  // When the test fails before, that is what it reports.
+  end.catch(() => {});
+  return { told, end };
+}
+
+function textOf(found: Leader | null): string | null {
+  return found && `${found.client.name} ${found.value}`;
+}
+
+/** A body that leads until it has to stop. */
+async function untilItsEnd({ signal }: Term): Promise<void> {
+  if (!signal.aborted) await new Promise((resolve) => signal.addEventListener("abort", resolve));
+}
+
+for (const store of ["directory", "etcd"]) {
+  Deno.test({
+    name:
+      `lead and leader: the next candidate leads when the first is lost, and everybody learns it, ${store}`,
+    ignore: store === "etcd" && NO_ETCD !== undefined,
+    async fn() {
+      using directory = temporaryDirectory();
+      await using cluster = store === "etcd" ? await EtcdCluster.start({ members: 1 }) : undefined;
+      const flags = cluster ? ["--etcd", cluster.urls] : [];
+      // The onlooker asks another daemon than the candidates.
+      await using daemon = await startDaemonProcess(directory.path, flags);
+      await using other = await startDaemonProcess(directory.path, flags);
+      await using onlooker = await connect(other.url);
+      const ending = new AbortController();
+      const { told, end } = follow(onlooker, ending.signal);
+      await eventually("that nobody leads", () => told.length === 1);
+      const clients: Client[] = [];
+      const tokens: number[] = [];
+      const campaigns: Promise<void>[] = [];
+      for (const name of ["app1", "app2"]) {
+        const client = await connect(daemon.url, { name });
+        clients.push(client);
+        const campaign = client.lead("scheduler", { value: `at ${name}`, signal: ending.signal }, (term) => {
+          tokens.push(term.token);
+          return untilItsEnd(term);
+        });
+        // When the test fails before, that is what it reports.
+        campaign.catch(() => {});
+        campaigns.push(campaign);
+        await eventually("the first leader", () => tokens.length > 0 && told.includes("app1 at app1"));
+      }
+      equal(tokens.length, 1);
+      await clients[0]!.close();
+      await within("the end of the first campaign", campaigns[0]!);
+      // With etcd the onlooker may hear of it before the leader does.
+      await eventually("the next leader", () => tokens.length === 2 && told.at(-1) === "app2 at app2");
+      // An administrator breaks the lock: the leader loses it, and is elected again.
+      await clients[1]!.break("scheduler", { token: tokens[1]!, reason: "a test" });
+      await eventually("another term", () => tokens.length === 3);
+      ok(tokens[0]! < tokens[1]! && tokens[1]! < tokens[2]!, tokens.join(" "));
+      ending.abort();
+      await within("the end of all", Promise.all([...campaigns, end]));
+      deepEqual((await clients[1]!.who("scheduler")).held, []);
+      await clients[1]!.close();
+      equal(told[0], null);
+    },
+  });
+}
+
+Deno.test("lead and leader go on at another daemon when theirs dies", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path);
+  await using other = await startDaemonProcess(directory.path);
+  const urls = [daemon.url, other.url];
+  await using client = await connect(urls, { name: "app1" });
+  await using onlooker = await connect(urls);
+  const ending = new AbortController();
+  const { told, end } = follow(onlooker, ending.signal);
+  const tokens: number[] = [];
+  const campaign = client.lead("scheduler", { signal: ending.signal }, async (term) => {
+    tokens.push(term.token);
+    await untilItsEnd(term);
+    throw new Error("what stops when its signal aborts may fail");
+  });
+  await eventually("the first term", () => told.at(-1) === "app1 undefined");
+  const before = told.length;
+  daemon.kill("SIGKILL");
+  await eventually(
+    "the second term",
+    () => tokens.length === 2 && told.length > before && told.at(-1) !== null,
+  );
+  ok(tokens[0]! < tokens[1]!, tokens.join(" "));
+  ending.abort();
+  await within("the end", Promise.all([campaign, end]));
+});
+
+Deno.test("a term ends when its lock is released, also with all others, and the candidate leads again", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path);
+  await using client = await connect(daemon.url);
+  let terms = 0;
+  const campaign = client.lead("scheduler", async ({ signal, lock }) => {
+    await (++terms === 1 ? client.releaseAll() : lock.release());
+    equal(signal.reason?.code, "NOT_HELD");
+    if (terms === 1) signal.throwIfAborted();
+    throw new Error("a fault of the body");
+  });
+  await rejects(campaign, { message: "a fault of the body" });
+  equal(terms, 2);
+});
+
+Deno.test("leader tells a term once, also when the server's clock is set", async () => {
+  using directory = temporaryDirectory();
+  let stepMs = 0;
+  const clock = { ...SYSTEM_CLOCK, wallMs: () => SYSTEM_CLOCK.wallMs() + stepMs };
+  await using daemon = await startDaemon(directory.path, [], { clock });
+  await using client = await connect(daemon.url, { name: "app1" });
+  const lock = await client.acquire("scheduler");
+  const stream = client.leader("scheduler");
+  equal((await stream.next()).value?.token, lock.token);
+  stepMs = 60_000;
+  // The term ends right after the next look at it.
+  const who = client.who.bind(client);
+  client.who = (name) => who(name).finally(() => lock.release());
+  equal((await within("the end of the term", stream.next())).value, null);
+  await stream.return();
+});
+
+Deno.test("lead ends with the error of its body, and with one of a name that cannot be locked", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path);
+  await using client = await connect(daemon.url);
+  const failing = client.lead("scheduler", () => Promise.reject(new Error("disk full")));
+  await rejects(within("the end", failing), { message: "disk full" });
+  deepEqual((await client.who("scheduler")).held, []);
+  await rejects(client.lead("../x", () => {}), { code: "BAD_REQUEST" });
+  await rejects(client.leader("../x").next(), { code: "BAD_REQUEST" });
+});
+
+Deno.test("lead gives others their turn when its body returns", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path);
+  await using one = await connect(daemon.url);
+  await using two = await connect(daemon.url);
+  const order: number[] = [];
+  const ending = new AbortController();
+  const { signal } = ending;
+  const campaigns = [one, two].map((client, index) =>
+    client.lead("scheduler", { signal }, () => {
+      order.push(index);
+      if (order.length === 4) ending.abort();
+    })
+  );
+  await within("four terms", Promise.all(campaigns));
+  deepEqual(order.toSorted(), [0, 0, 1, 1]);
+});
+
+Deno.test("leader ends with its signal, and with its client", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path);
+  await using client = await connect(daemon.url);
+  const ending = new AbortController();
+  const stream = client.leader("scheduler", { signal: ending.signal });
+  deepEqual(await stream.next(), { value: null, done: false });
+  const next = stream.next();
+  ending.abort();
+  deepEqual(await within("the end", next), { value: undefined, done: true });
+  const other = client.leader("scheduler");
+  await other.next();
+  const last = rejects(within("the end", other.next()), { name: "ConnectionError" });
+  await client.close();
+  await last;
+});
+
+Deno.test("examples/scheduler.ts: the second candidate goes on when the first is killed", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path);
+  const { code, stdout } = await new Deno.Command(Deno.execPath(), {
+    args: ["run", "--quiet", "-A", EXAMPLE],
+    env: { DISTRILOCK_SERVER: daemon.url },
+    stderr: "inherit",
+  }).output();
+  const text = new TextDecoder().decode(stdout);
+  equal(code, 0, text);
+  match(
+    text,
+    /(app\d) leads, at http:[^]* \1 starts job 2 [^]*\n\1 is killed\n[^]*(?!\1)(app\d) leads, at http:/,
+  );
+  match(text, /is killed[^]* starts job 1 with token \d+/);
+});
+
+/** Says what happens to it in a file, and goes on until it is told to end. */
+const SERVICE = `echo "start $DISTRILOCK_TOKEN"; trap 'echo end; exit 0' TERM; while :; do sleep 0.05; done`;
+
+Deno.test("distrilock lead runs the command on one host at a time, and again after a loss", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path);
+  await using client = await connect(daemon.url);
+  const start = (name: string) =>
+    startCommand(daemon.url, ["lead", "scheduler", "--value", `at ${name}`, "--", "sh", "-c", SERVICE]);
+  const starts = ({ output }: Command) => output.match(/^start/gm)?.length ?? 0;
+  await using first = start("app1");
+  await eventually("the first leader", () => starts(first) === 1);
+  await using second = start("app2");
+  await eventually("a candidate", async () => (await client.who("scheduler")).waitingCount === 1);
+  const { held: [holder] } = await client.who("scheduler");
+  equal(holder?.reason, "at app1");
+  await client.break("scheduler", { token: holder!.token!, reason: "a test" });
+  await eventually("the second leader", () => starts(second) === 1);
+  await eventually("the end of the command", () => first.output.endsWith("end\n"));
+  // The command is ended without waiting for the message.
+  await eventually("the message", () => first.errors.includes("ending the command"));
+  match(first.errors, /an administrator broke it: a test, ending the command/);
+  second.kill("SIGTERM");
+  equal((await within("the end of the second", second.status)).code, 0);
+  match(second.output, /^start \d+\nend\n$/);
+  await eventually("the first leads again", () => starts(first) === 2);
+  first.kill("SIGTERM");
+  equal((await within("the end of the first", first.status)).code, 0);
+  deepEqual((await client.who("scheduler")).held, []);
+});
+
+Deno.test("distrilock lead starts a command again that ended, and ends with one that cannot be run", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path);
+  await using crashing = startCommand(daemon.url, [
+    "lead",
+    "scheduler",
+    "--",
+    "sh",
+    "-c",
+    "echo ran; exit 3",
+  ]);
+  await eventually("another run", () => crashing.output.startsWith("ran\nran\n"), 10_000);
+  match(crashing.errors, /the command ended with 3: it starts again when this host leads again/);
+  crashing.kill("SIGINT");
+  const { code } = await within("the end", crashing.status);
+  ok(code === 130 || code === 3, String(code));
+  equal((await runCommand(daemon.url, ["lead", "scheduler", "--", "/nowhere/to/be/found"])).code, 127);
+  equal((await runCommand(daemon.url, ["lead", "scheduler"])).code, 64);
+  await using holder = await connect(daemon.url);
+  await using _lock = await holder.acquire("scheduler");
+  await using waiting = startCommand(daemon.url, ["lead", "scheduler", "--", "true"]);
+  await eventually("the wait", async () => (await holder.who("scheduler")).waitingCount === 1);
+  await eventually("who is in the way", () => waiting.errors.includes("waiting for scheduler, held by"));
+  waiting.kill("SIGTERM");
+  equal((await within("the end", waiting.status)).code, 143);
+});
+
+Deno.test("distrilock lead tells no exit code of its own as that of a command that it has ended", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path);
+  await using leader = startCommand(daemon.url, ["lead", "a", "--grace", "8", "--", "sh", "-c", SERVICE]);
+  await eventually("the start", () => leader.output.startsWith("start"));
+  daemon.kill("SIGKILL");
+  await eventually("the message", () => leader.errors.includes("it starts again"), 20_000);
+  match(leader.errors, /the command has ended: it starts again/);
+});
+
+Deno.test("lead ends soon after an abort while the daemon is away, which releases the lock when it is back", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path);
+  await using client = await connect(daemon.url, { grace: 60_000 });
+  const ending = new AbortController();
+  const campaign = client.lead("scheduler", { signal: ending.signal }, () => {
+    daemon.kill("SIGSTOP");
+    ending.abort();
+  });
+  await within("the end", campaign);
+  daemon.kill("SIGCONT");
+  await eventually("the release", async () => (await client.who("scheduler")).heldCount === 0);
+});
+
+Deno.test("campaigns that have ended leave nothing at their client, and one at a closed client ends", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path);
+  await using client = await connect(daemon.url);
+  // What waits for this promise is kept as long as the client.
+  const waiting = await countCalls(client.closed, "then", async () => {
+    for (let count = 0; count < 10; count++) {
+      await client.lead("a", { signal: AbortSignal.abort() }, () => {});
+    }
+  });
+  ok(waiting <= 1, `${waiting} wait for the end of the client`);
+  await client.close();
+  await within("it ends", client.lead("a", {}, () => {}));
+});

@@ -1,0 +1,145 @@
+/**
+ * What becomes of the locks of a daemon that is restarted, or that another host continues.
+ *
+ * @module
+ */
+import { deepEqual, equal, ok } from "node:assert/strict";
+import { connect } from "../../../../client/mod.ts";
+import type { DaemonProcess } from "../../../support/daemon.ts";
+import { exportedDirectory, type Host, mountOf, program, run, soon, startOn } from "./stage.ts";
+
+/** Starts a daemon at the ports of one that has ended. */
+function restartOn(
+  host: Host,
+  directory: string,
+  { tcpPort, httpPort }: DaemonProcess,
+): Promise<DaemonProcess> {
+  const ports = [`--address=127.0.0.1:${tcpPort}`, `--http-address=127.0.0.1:${httpPort}`];
+  return startOn(host, directory, ports);
+}
+
+/** Lists the files that the server has delegated to any host. */
+function delegatedFiles(): string[] {
+  const clients = "/proc/fs/nfsd/clients";
+  const states = [...Deno.readDirSync(clients)].map(({ name }) =>
+    Deno.readTextFileSync(`${clients}/${name}/states`)
+  );
+  return [...states.join("").matchAll(/type: deleg.*filename: ".*\/(.*)"/g)].map(([, file]) => file!);
+}
+
+Deno.test("a daemon leaves its host no delegation, for whose recall others would wait when it is cut off", async () => {
+  const directory = exportedDirectory();
+  const exported = `${Deno.env.get("NFS_SRV")}${directory}`;
+  await run("touch", `${exported}/idle.lck`, `${exported}/other`);
+  // Kept open, or the host would return its delegation after a while.
+  using _other = await Deno.open(`${mountOf("a")}${directory}/other`);
+  deepEqual(delegatedFiles(), ["other"], "this server does delegate");
+  // The first makes the files of the directory, the second finds them.
+  for (const host of ["a", "b"] as const) {
+    await using daemon = await startOn(host, directory);
+    await using client = await connect(daemon.url, { grace: 30_000 });
+    await client.acquire("job");
+    deepEqual(delegatedFiles(), ["other"]);
+  }
+  const { code, text } = await program("host-b", "doctor", "--directory", mountOf("b") + directory);
+  equal(code, 0, text);
+  deepEqual(delegatedFiles(), ["other"]);
+});
+
+Deno.test("[I-1] [I-6] [I-18] locks and waits go on when their daemon is restarted, and when a daemon on another host continues them", async () => {
+  const directory = exportedDirectory();
+  let one = await startOn("a", directory);
+  await using _one = { [Symbol.asyncDispose]: () => one[Symbol.asyncDispose]() };
+  await using other = await startOn("b", directory);
+  await using client = await connect([one.url, other.url], { name: "job", grace: 30_000 });
+  await using reader = await connect([one.url, other.url], { name: "reader", grace: 30_000 });
+  await using rival = await connect(other.url, { name: "rival" });
+  const locks = [
+    await client.acquire("job"),
+    await client.acquire("shared", { mode: "PR" }),
+    await reader.acquire("shared", { mode: "PR" }),
+    ...await Promise.all(Array.from({ length: 50 }, (_, index) => client.acquire(`many/${index}`))),
+  ];
+  const tokens = locks.map(({ token }) => token);
+  let isNext = false;
+  const next = reader.acquire("job").finally(() => isNext = true);
+  next.catch(() => {});
+  const asked = await fetch(`http://127.0.0.1:${one.httpPort}/v1/locks`, {
+    method: "POST",
+    headers: { "content-type": "application/json" },
+    body: JSON.stringify({ name: "http", ttl: 60_000 }),
+  });
+  const { lock, key, token } = await asked.json();
+  const goOn = async (what: string) => {
+    const startMs = performance.now();
+    equal((await Promise.all(locks.map((lock) => lock.verify()))).filter((is) => !is).length, 0, what);
+    console.log(`${what}: all locks verified after ${(performance.now() - startMs).toFixed(0)} ms`);
+    deepEqual(locks.map(({ token }) => token), tokens, what);
+    for (const name of ["job", "shared", "many/7", "http"]) equal(await rival.tryAcquire(name), null, name);
+    ok(!isNext, what);
+  };
+  for (const signal of ["SIGKILL", "SIGTERM"] as const) {
+    one.kill(signal);
+    await one[Symbol.asyncDispose]();
+    one = await restartOn("a", directory, one);
+    await goOn(signal);
+    const verified = await fetch(`http://127.0.0.1:${one.httpPort}/v1/locks/${lock}/verify`, {
+      method: "POST",
+      headers: { "distrilock-key": key },
+    });
+    deepEqual(await verified.json(), { lock, token });
+  }
+  one.kill("SIGKILL");
+  await goOn("other host");
+  await locks[0]!.release();
+  await (await next).release();
+  await soon("the name is free", () => rival.tryAcquire("job"));
+});
+
+Deno.test("[I-6] [I-18] a lock keeps its time when it goes on at a host whose clock is an hour ahead", async () => {
+  const directory = exportedDirectory();
+  await using behind = await startOn("a", directory, [], {
+    LD_PRELOAD: "/usr/$LIB/faketime/libfaketimeMT.so.1",
+    FAKETIME: "-1h",
+    FAKETIME_DONT_FAKE_MONOTONIC: "1",
+    NO_FAKE_STAT: "1",
+  });
+  await using other = await startOn("b", directory);
+  await using client = await connect([behind.url, other.url], { grace: 30_000 });
+  const lock = await client.acquire("job", { maxHold: 1_800_000 });
+  const minutesLeft = async () =>
+    Math.round(((await client.who("job")).held[0]!.expires! - Date.now()) / 60_000);
+  equal(await minutesLeft(), -30, "libfaketime sets the clock back");
+  behind.kill("SIGTERM");
+  await behind[Symbol.asyncDispose]();
+  ok(await lock.verify());
+  equal(await minutesLeft(), 30);
+});
+
+Deno.test("[I-18] the lease limits neither a least hold, nor for how long Terraform's lock outlives its daemon, until force-unlock", async () => {
+  const directory = exportedDirectory();
+  await using first = await startOn("a", directory);
+  const terraform = async (method: string, state = "prod", body = JSON.stringify({ ID: state })) => {
+    const url = `http://127.0.0.1:${first.httpPort}/terraform/${state}?ttl=1800000`;
+    const headers = { "content-type": "application/json" };
+    const answer = await fetch(url, { method, headers, body });
+    equal(answer.status, 200, await answer.text());
+  };
+  for (const state of ["prod", "killed"]) {
+    await terraform("LOCK", state);
+    const file = `${Deno.env.get("NFS_SRV")}${directory}/terraform%2F${state}.lck`;
+    await soon("the note of the holder", () => Deno.readTextFileSync(file).includes("host-a"));
+  }
+  first.kill("SIGTERM");
+  await first[Symbol.asyncDispose]();
+  await using next = await restartOn("a", directory, first);
+  await using client = await connect(next.url, { grace: 600_000 });
+  equal(client.grace, 57_500);
+  const minutesUntil = (wallMs = 0) => Math.round((wallMs - Date.now()) / 60_000);
+  equal(minutesUntil((await client.who("terraform/prod")).outsideHolder?.keptUntil), 30);
+  await terraform("UNLOCK");
+  await client.acquire("terraform/prod", { atLeast: 600_000, wait: 20_000 });
+  equal(minutesUntil((await client.who("terraform/prod")).held[0]?.keptUntil), 10);
+  await terraform("UNLOCK", "killed", "");
+  await client.acquire("terraform/killed", { wait: 20_000 });
+});

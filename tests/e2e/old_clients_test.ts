@@ -1,0 +1,134 @@
+// Clients of GoDistLock, DoubleDutch and the original distrilock side by side, as they loop: each tries until
+// it has the lock, gives it back, and connects again when it is cut off.
+import { deepEqual, equal } from "node:assert/strict";
+import { fileURLToPath } from "node:url";
+import { joinBytes, readVectors } from "../conformance/vectors.ts";
+import { LinePeer } from "../conformance/scenario.ts";
+import { GobAnswers } from "../../server/api/compat/original.ts";
+import { type Place, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
+import { eventually } from "../support/eventually.ts";
+import { RawWebSocket } from "../support/raw_web_socket.ts";
+import { RestPeer } from "../support/rest_peer.ts";
+import { runTool } from "../support/tools.ts";
+
+const TURNS = 5;
+
+/** Tries once for the lock `nightly`. While it has it, `work` runs. False when it has not had it. */
+type Try = (place: Place, work: () => Promise<void>) => Promise<boolean>;
+
+/** Keeps its connection from try to try, until that is cut. */
+function textClient(): Try & Disposable {
+  let peer: LinePeer | undefined;
+  const ask = async (line: string) => {
+    await peer!.say(peer!.encode(line), "whole");
+    const answer = await peer!.hear();
+    if (answer === undefined) throw new Deno.errors.UnexpectedEof();
+    return answer;
+  };
+  const tryOnce: Try = async ({ tcpPort }, work) => {
+    peer ??= new LinePeer(await Deno.connect({ port: tcpPort }));
+    try {
+      if (!(await ask("TRY nightly 60000 n")).startsWith("GIVE")) return false;
+      await work();
+      return await ask("OFF nightly n") === "NO n";
+    } catch (error) {
+      peer.leave();
+      peer = undefined;
+      if (Object.values(Deno.errors).some((kind) => error instanceof kind)) return false;
+      throw error;
+    }
+  };
+  return Object.assign(tryOnce, { [Symbol.dispose]: () => peer?.leave() });
+}
+
+/** Has a connection for each try, and releases. */
+const jsonClient: Try = async (place, work) => {
+  using peer = await RawWebSocket.connect(place, "/distrilock");
+  const ask = async (Command: number) => {
+    await peer.say(JSON.stringify({ VersionMajor: 0, VersionMinor: 1, Command, LockName: "nightly" }));
+    return JSON.parse(new TextDecoder().decode((await peer.hear())?.payload)).Result === 2;
+  };
+  if (!await ask(2)) return false;
+  await work();
+  return await ask(3);
+};
+
+/** Never releases: it hangs up. */
+const gobClient: Try = async ({ tcpPort }, work) => {
+  const { hex, messages: [request] } = readVectors<
+    { name: string; hex: string; messages: readonly object[] }
+  >(
+    "legacy_gob.json",
+  ).find(({ name }) => name === "a program that encoded a hundred types before")!;
+  const success = new GobAnswers().encode(
+    JSON.stringify({ ...request, Result: 2, Reason: "", IsLocked: true }),
+  );
+  using socket = await Deno.connect({ port: tcpPort });
+  await socket.write(joinBytes([{ hex }]));
+  const answer = new Uint8Array(success.length);
+  for (let read = 0; read < answer.length;) read += await socket.read(answer.subarray(read)) ?? Infinity;
+  if (!success.every((byte, index) => byte === answer[index])) return false;
+  await work();
+  return true;
+};
+
+const dutchClient: Try = async (place, work) => {
+  const peer = new RestPeer(place);
+  const { body: key } = await peer.ask("GET /getLock/nightly");
+  if (key === "false") return false;
+  await work();
+  return (await peer.ask(`GET /releaseLock/nightly/${key}`)).body === "released";
+};
+
+Deno.test("[T-1] [L-13] [D-1] old clients of all kinds have one lock in turn, also after the daemon was killed", async () => {
+  using directory = temporaryDirectory();
+  using text = textClient();
+  const clients = Object.entries({ text, json: jsonClient, gob: gobClient, dutch: dutchClient });
+  let [holders, turns] = [0, 0];
+  const work = async () => {
+    equal(++holders, 1);
+    await new Promise((resolve) => setTimeout(resolve, 0));
+    holders--;
+    turns++;
+  };
+  const playAll = (place: Place) =>
+    Promise.all(clients.map(async ([kind, tryOnce]) => {
+      for (let turn = 0; turn < TURNS; turn++) {
+        await eventually(`${kind} has its turn`, () => tryOnce(place, work));
+      }
+    }));
+  for (let life = 1; life <= 2; life++) {
+    await using daemon = await startDaemonProcess(directory.path);
+    await playAll(daemon);
+    equal(turns, life * clients.length * TURNS);
+    daemon.kill("SIGKILL");
+  }
+});
+
+Deno.test("[L-13] a program written in Go has its locks, and loses them with its connection", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path);
+  const program = fileURLToPath(new URL("../support/gob_client.go", import.meta.url));
+  const asked = ["1 a", "2 a", "2 a", "2 b", "1 a", "4 a", "3 a", "3 a", "2 a/b", "9 a"];
+  for (let round = 0; round < 2; round++) {
+    const run = await runTool("go", [
+      "run",
+      program,
+      `127.0.0.1:${daemon.tcpPort}`,
+      ...asked.flatMap((words) => words.split(" ")),
+    ]);
+    if (!run) return;
+    deepEqual(run.text.trimEnd().split("\n"), [
+      "1 a 2  false",
+      "2 a 2  true",
+      "2 a 2 no-op true",
+      "2 b 2  true",
+      "1 a 2  true",
+      "4 a 2  true",
+      "3 a 2  false",
+      "3 a 1 lock not found false",
+      "2 a/b 3 invalid lock name false",
+      "9 a 3 unknown command false",
+    ]);
+  }
+});

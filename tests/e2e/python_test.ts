@@ -1,0 +1,72 @@
+// The Python client against real daemons: runs client/python/test_distrilock.py, and does what that
+// cannot do itself: it kills a daemon, and cuts connections.
+import { equal } from "node:assert/strict";
+import { fileURLToPath } from "node:url";
+import { SOFTWARE_VERSION } from "../../client/protocol/version.ts";
+import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
+import { hasOpenssl, makeCertificates } from "../support/certificates.ts";
+import { startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
+import { hasPython } from "../support/foreign_locker.ts";
+import { Relay } from "../support/relay.ts";
+import { BOUND } from "../support/tools.ts";
+
+const CLIENT = fileURLToPath(new URL("../../client/python/", import.meta.url));
+
+const python = hasPython();
+if (!python) console.warn("skipped: tests/e2e/python_test.ts needs python3, which is not here");
+
+Deno.test({
+  name: "the Python client passes its tests against real daemons",
+  ignore: !python,
+  fn: runPython,
+});
+
+async function runPython(): Promise<void> {
+  using directory = temporaryDirectory();
+  using locks = temporaryDirectory();
+  const keys = `${locks.path}/access-keys`;
+  writeAccessKeys(keys, { alice: "read,acquire:a/*" });
+  await using first = await startDaemonProcess(`${locks.path}/first`);
+  await using second = await startDaemonProcess(`${locks.path}/second`);
+  await using third = await startDaemonProcess(`${locks.path}/third`);
+  await using fourth = await startDaemonProcess(`${locks.path}/fourth`);
+  await using besidesFirst = await startDaemonProcess(`${locks.path}/first`);
+  const tls = hasOpenssl() ? makeCertificates(locks.path, "right") : undefined;
+  const flags = ["--access-keys", keys, ...(tls ? ["--tls-cert", tls.cert, "--tls-key", tls.key] : [])];
+  const mayRead = `--allow-read=${locks.path}`;
+  await using guarded = await startDaemonProcess(`${locks.path}/guarded`, flags, {}, [mayRead]);
+  using relay = await Relay.open(first.tcpPort);
+  const daemons = [first, second, third, fourth, besidesFirst];
+  const [program = "", ...before] = [...BOUND, "python3"];
+  const child = new Deno.Command(program, {
+    args: [...before, "-W", "error", "test_distrilock.py", "-v"],
+    cwd: CLIENT,
+    env: {
+      TEST_SERVERS: daemons.map(({ url }) => url).join(","),
+      TEST_RELAY: `distrilock://127.0.0.1:${relay.port}`,
+      TEST_GUARDED: tls ? `distrilocks://localhost:${guarded.tcpPort}` : guarded.url,
+      TEST_CA: tls?.ca ?? "",
+      TEST_ACCESS_KEY: testAccessKey("alice"),
+      TEST_DIRECTORY: directory.path,
+      TEST_VERSION: SOFTWARE_VERSION,
+      PYTHONDONTWRITEBYTECODE: "1",
+    },
+    stdin: "piped",
+    stdout: "piped",
+  }).spawn();
+  const answers = child.stdin.getWriter();
+  let rest = "";
+  for await (const text of child.stdout.pipeThrough(new TextDecoderStream())) {
+    const lines = (rest + text).split("\n");
+    rest = lines.pop() ?? "";
+    for (const line of lines) {
+      if (line === "!cut") relay.cut();
+      else if (line === "!freeze") relay.freeze();
+      else if (line.startsWith("!kill ")) daemons[Number(line.slice(6))]?.kill("SIGKILL");
+      else throw new Error(`test_distrilock.py said ${line}`);
+      await answers.write(new TextEncoder().encode("done\n"));
+    }
+  }
+  await answers.close();
+  equal((await child.status).code, 0);
+}

@@ -1,0 +1,906 @@
+// Daemons of a directory that are restarted and killed: sessions with a grace lose no lock, and no wait.
+import { deepEqual, equal, match, notEqual, ok, rejects, throws } from "node:assert/strict";
+import { existsSync } from "node:fs";
+import { type Client, connect, type Mode } from "../../client/mod.ts";
+import type { HeldLock } from "../../client/protocol/messages.ts";
+import { LOCK_TO_END, LOCK_WRITE } from "../../ffi/file_calls.ts";
+import { createApp } from "../../server/api/rest/routes.ts";
+import { runCommand, startCommand } from "../support/command.ts";
+import {
+  type DaemonProcess,
+  failDisk,
+  scrape,
+  scrapeLocks,
+  startDaemon,
+  startDaemonProcess,
+  startOnEtcd,
+  temporaryDirectory,
+} from "../support/daemon.ts";
+import { eventually, within } from "../support/eventually.ts";
+import { checkHistory, type History } from "../support/history.ts";
+import { oneOf, type Random, randomFrom } from "../support/random.ts";
+import { connectRaw, TRANSPORTS } from "../support/raw_peer.ts";
+import { type RestGrant, RestPeer } from "../support/rest_peer.ts";
+import { LIBC } from "../support/store_bench.ts";
+
+/** How often a daemon is restarted: RESTARTS=3000 takes an hour. */
+const RESTARTS = Number(Deno.env.get("RESTARTS") ?? 8);
+const CLIENTS = 8;
+const NAMES = ["a", "b", "c"] as const;
+const MODES = ["EX", "EX", "PW", "PR", "CW", "CR"] as const satisfies Mode[];
+
+/** Ends a daemon, and starts one at the same ports. */
+async function restart(
+  daemon: DaemonProcess,
+  directory: string,
+  signal?: "SIGKILL" | "SIGTERM",
+  flags: readonly string[] = [],
+): Promise<DaemonProcess> {
+  if (signal) daemon.kill(signal);
+  await daemon[Symbol.asyncDispose]();
+  return await startDaemonProcess(directory, [
+    `--address=127.0.0.1:${daemon.tcpPort}`,
+    `--http-address=127.0.0.1:${daemon.httpPort}`,
+    ...flags,
+  ]);
+}
+
+/** Locks, holds and releases until it is over. */
+async function play(client: Client, random: Random, history: History, isOver: () => boolean): Promise<void> {
+  while (!isOver()) {
+    const [name, mode] = [oneOf(random, NAMES), oneOf(random, MODES)];
+    const ask = { what: `${mode} of ${name}`, outcomes: 0 };
+    history.asks.push(ask);
+    const lock = await client.acquire(name, { mode });
+    ask.outcomes++;
+    const { token, signal } = lock;
+    const hold = { name, mode, token, lives: [], fromMs: performance.now(), toMs: Infinity, lost: false };
+    history.holds.push(hold);
+    // One in eight outlives a restart.
+    await new Promise((resolve) => setTimeout(resolve, random(8) === 0 ? 1_000 : random(20)));
+    hold.toMs = performance.now();
+    hold.lost = signal.aborted;
+    await lock.release();
+  }
+}
+
+for (const [title, count] of [["one daemon", 1], ["two daemons of a directory", 2]] as const) {
+  Deno.test(`[I-1] [I-2] [I-6] [I-18] random locks of ${title}, with restarts: none is lost, none is given twice`, async () => {
+    const seed = Number(Deno.env.get("STORM_SEED") ?? crypto.getRandomValues(new Uint32Array(1))[0]);
+    console.log(`restarts of seed ${seed} (STORM_SEED=${seed} repeats its choices, not its timing)`);
+    using directory = temporaryDirectory();
+    const daemons = await Promise.all(
+      Array.from({ length: count }, () => startDaemonProcess(directory.path)),
+    );
+    const history: History = { holds: [], asks: [] };
+    let isOver = false;
+    {
+      await using clients = new AsyncDisposableStack();
+      const playing: Promise<void>[] = [];
+      for (let index = 0; index < CLIENTS; index++) {
+        const servers = daemons.map(({ url }) => url);
+        const client = clients.use(
+          await connect(index % 2 === 0 ? servers : servers.toReversed(), { grace: 30_000 }),
+        );
+        playing.push(play(client, randomFrom(seed + index), history, () => isOver));
+      }
+      for (let restarts = 0; restarts < RESTARTS; restarts++) {
+        const before = history.holds.length;
+        await eventually("locks are granted again", () => history.holds.length > before + CLIENTS);
+        const place = restarts % count;
+        daemons[place] = await restart(
+          daemons[place]!,
+          directory.path,
+          restarts % 3 === 2 ? "SIGTERM" : "SIGKILL",
+        );
+      }
+      isOver = true;
+      await Promise.all(playing);
+    }
+    for (const daemon of daemons) await daemon[Symbol.asyncDispose]();
+    deepEqual(checkHistory(history), []);
+    console.log(`${history.holds.length} locks, ${RESTARTS} restarts`);
+  });
+}
+
+Deno.test("[I-18] a job under distrilock lock survives restarts with one fencing token, and who waits goes on waiting", async () => {
+  using directory = temporaryDirectory();
+  let daemon = await startDaemonProcess(directory.path);
+  const path = `${directory.path}/../end-${crypto.randomUUID()}`;
+  const script = `until [ -e ${path} ]; do sleep 0.05; done; echo $DISTRILOCK_TOKEN`;
+  await using job = startCommand(daemon.url, ["lock", "job", "--", "sh", "-c", script]);
+  await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
+  const holderOf = async () => {
+    await using client = await connect(daemon.url);
+    return await client.who("job");
+  };
+  const { token } = await eventually("the job runs", async () => (await holderOf()).held[0]);
+  await using next = startCommand(daemon.url, ["lock", "job", "--", "echo", "next"]);
+  await eventually("the next one waits", async () => (await holderOf()).waitingCount === 1);
+  for (const signal of ["SIGKILL", "SIGTERM", "SIGKILL"] as const) {
+    daemon = await restart(daemon, directory.path, signal);
+    const report = await eventually("both are back", async () => {
+      const report = await holderOf();
+      return report.heldCount + report.waitingCount === 2 ? report : undefined;
+    });
+    equal(report.held[0]?.token, token);
+    equal((await runCommand(daemon.url, ["lock", "job", "-n", "--", "true"])).code, 75);
+  }
+  equal(next.output, "");
+  Deno.writeTextFileSync(path, "");
+  equal((await job.status).code, 0, job.errors);
+  equal(job.output, `${token}\n`);
+  equal((await next.status).code, 0, next.errors);
+  Deno.removeSync(path);
+});
+
+Deno.test("[I-18] an HTTP lock is renewed and released at the next daemon, by its key alone", async () => {
+  using directory = temporaryDirectory();
+  // Also when there is no room for detached sessions, as after others have filled it.
+  let daemon = await startDaemonProcess(directory.path, ["--detached-sessions-max", "0"]);
+  await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
+  const ask = async (method: string, path: string, key = "", body?: object) => {
+    const response = await fetch(`http://127.0.0.1:${daemon.httpPort}/v1/locks${path}`, {
+      method,
+      headers: { "distrilock-key": key, "content-type": "application/json" },
+      body: body ? JSON.stringify(body) : null,
+    });
+    return { status: response.status, answer: await response.json() };
+  };
+  const { answer: { lock, key, token } } = await ask("POST", "", undefined, { name: "a", ttl: 60_000 });
+  for (const signal of ["SIGKILL", "SIGTERM"] as const) {
+    daemon = await restart(daemon, directory.path, signal);
+    const { status, answer } = await ask("POST", "", undefined, { name: "a", wait: 0 });
+    deepEqual([status, answer.code], [423, "BUSY"]);
+    equal((await ask("POST", `/${lock}/renew`, `${key}x`)).status, 404);
+    const verified = await ask("POST", `/${lock}/verify`, key);
+    deepEqual(verified, { status: 200, answer: { lock, token } });
+    ok((await ask("POST", `/${lock}/renew`, key)).answer.expires > Date.now() + 50_000);
+  }
+  const { answer: { ttl } } = await ask("POST", `/${lock}/renew`, key);
+  equal(ttl, 60_000);
+  equal((await ask("DELETE", `/${lock}`, key)).status, 200);
+  equal((await ask("POST", "", undefined, { name: "a", wait: 0 })).status, 201);
+  const long = (await ask("POST", "", undefined, { name: "long", ttl: 7_200_000 })).answer;
+  daemon = await restart(daemon, directory.path, "SIGKILL");
+  const more = await ask("POST", "", long.key, { name: "more", session: long.session });
+  equal(more.status, 201);
+  ok((await ask("POST", `/${long.lock}/renew`, long.key)).answer.expiresIn > 7_100_000);
+});
+
+Deno.test("[P-30] [H-10] further locks of an HTTP session have new ids at the next daemon", async () => {
+  using directory = temporaryDirectory();
+  let daemon = await startDaemonProcess(directory.path);
+  await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
+  const peer = new RestPeer(daemon);
+  const { session, key, lock } = await peer.acquire({ name: "first" });
+  const released = await peer.acquire({ name: "released", session }, { key });
+  for (let renewals = 0; renewals < 3; renewals++) await peer.ask(`POST /v1/locks/${lock}/renew`, { key });
+  const other = await peer.acquire({ name: "awaited" });
+  const body = { name: "awaited", session, wait: 60_000 };
+  const wait = peer.ask("POST /v1/locks", { key, body }).catch(() => undefined);
+  await peer.untilWaiting("awaited", 1);
+  daemon = await restart(daemon, directory.path, "SIGKILL");
+  await wait;
+  await peer.release(other);
+  await peer.acquire(body, { key });
+  await peer.release(released);
+  daemon = await restart(daemon, directory.path, "SIGTERM");
+  const later = await peer.acquire({ name: "later", session }, { key });
+  equal((await peer.ask(`DELETE /v1/locks/${released.lock}`, { key })).status, 404);
+  equal((await peer.ask(`GET /v1/locks/${later.lock}`, { key })).status, 200);
+});
+
+Deno.test("[I-17] HTTP requests wait for journals that cannot be read as long as their own wait", async () => {
+  using directory = temporaryDirectory();
+  const searches: ((found: undefined) => void)[] = [];
+  await using daemon = await startDaemon(directory.path, [], {
+    createApp(parts) {
+      parts.sessions.store.adoptSession = (_id, _asker, done) => void searches.push(done);
+      return createApp(parts);
+    },
+  });
+  const peer = new RestPeer(daemon);
+  const grant = await peer.acquire({ name: "a" });
+  await peer.release(grant);
+  const { lock, key, session } = grant;
+  const ask = (wait: number) =>
+    Promise.all([
+      peer.ask(`POST /v1/locks/${lock}/convert`, { key, body: { mode: "PR", wait } }),
+      peer.ask("POST /v1/locks", { key, body: { name: "b", session, wait } }),
+      peer.ask(`LOCK /terraform/c?wait=${wait}`, { body: { ID: "job" } }),
+    ].map(async (answer) => (await answer).status));
+  const patient = ask(60_000);
+  await eventually("both sessions are looked for", () => searches.length === 2);
+  deepEqual(await ask(0), [503, 503, 503]);
+  for (const done of searches) done(undefined);
+  deepEqual(await patient, [404, 410, 200]);
+});
+
+Deno.test("[H-11] the look at an HTTP lock tells the value at the next daemon as before", async () => {
+  using directory = temporaryDirectory();
+  let daemon = await startDaemonProcess(directory.path);
+  await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
+  const peer = new RestPeer(daemon);
+  const valueOf = async ({ lock, key }: RestGrant) =>
+    (await peer.ask(`GET /v1/locks/${lock}`, { key })).body.value;
+  const first = await peer.acquire({ name: "found" });
+  const set = await peer.acquire({ name: "set" });
+  for (const { lock, key } of [first, set]) {
+    await peer.ask(`PUT /v1/locks/${lock}/value`, { key, body: { value: "page 7" } });
+  }
+  await peer.release(first);
+  const found = await peer.acquire({ name: "found" });
+  for (const signal of ["SIGKILL", "SIGTERM"] as const) {
+    daemon = await restart(daemon, directory.path, signal);
+    for (const lock of [found, set]) deepEqual(await valueOf(lock), { text: "page 7", valid: true });
+  }
+});
+
+Deno.test("[H-6] after a restart the name of an HTTP lock is kept until its last renewal is over", async () => {
+  using directory = temporaryDirectory();
+  let daemon = await startDaemonProcess(directory.path);
+  await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
+  const peer = new RestPeer(daemon);
+  const [longer, shorter] = [
+    await peer.acquire({ name: "longer", ttl: 2_000 }),
+    await peer.acquire({ name: "shorter", ttl: 60_000 }),
+  ];
+  const { session, key } = await peer.acquire({ name: "brief", ttl: 2_000 });
+  await peer.acquire({ name: "second", session, ttl: 60_000 }, { key });
+  for (const [{ lock, key }, ttl] of [[longer, 60_000], [shorter, 100]] as const) {
+    equal((await peer.ask(`POST /v1/locks/${lock}/renew`, { key, body: { ttl } })).status, 200);
+  }
+  daemon = await restart(daemon, directory.path, "SIGKILL");
+  const codes = ["longer", "second", "brief", "shorter"].map(async (name) => {
+    const wait = name === "longer" || name === "second" ? 3_000 : 8_000;
+    return (await peer.ask("POST /v1/locks", { body: { name, wait } })).status;
+  });
+  deepEqual(await Promise.all(codes), [408, 408, 201, 201]);
+});
+
+Deno.test("[P-15] [P-51] [H-15] who comes back while a daemon leaves service goes on, and is not told of the end", async () => {
+  using directory = temporaryDirectory();
+  let daemon = await startDaemonProcess(directory.path);
+  await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
+  await using peers = new AsyncDisposableStack();
+  const hello = async (more: object) => {
+    const peer = peers.use(await connectRaw(daemon, "tcp", { hello: false }));
+    return { peer, answer: await peer.ask({ id: ++hellos, op: "hello", version: 1, ...more }) };
+  };
+  let hellos = 0;
+  const { peer: first, answer: { session, secret } } = await hello({ grace: 60_000 });
+  await first.ask({ id: 2, op: "acquire", name: "job" });
+  const ask = async (method: string, path: string, key = "", body = {}) => {
+    const headers = { "distrilock-key": key, "content-type": "application/json" };
+    const url = `http://127.0.0.1:${daemon.httpPort}/v1/locks${path}`;
+    const response = await fetch(url, { method, headers, body: JSON.stringify(body) });
+    return { status: response.status, answer: await response.json() };
+  };
+  const { answer: { lock, key } } = await ask("POST", "", undefined, { name: "a", ttl: 60_000 });
+  daemon = await restart(daemon, directory.path, "SIGKILL");
+  const { peer: plain } = await hello({});
+  await plain.ask({ id: 2, op: "acquire", name: "plain" });
+  daemon.kill("SIGTERM");
+  equal((await plain.hear()).push, "draining");
+  // The first time from the daemon that died, the second time from this one.
+  for (const _ of [1, 2]) {
+    const { peer, answer } = await hello({ resume: { session, secret } });
+    deepEqual(answer.locks?.map(({ name }: { name: string }) => name), ["job"]);
+    await peer.say({ id: ++hellos, op: "acquire", name: "more", wait: 0 });
+    equal((await peer.hear()).ok, true, "no push came before it");
+    await peer.ask({ id: ++hellos, op: "release", lock: hellos - 1 });
+    peer.end();
+  }
+  equal((await ask("POST", `/${lock}/renew`, key)).status, 200);
+  equal((await ask("DELETE", `/${lock}`, key)).status, 200);
+  plain.end();
+  equal((await daemon.status).code, 0);
+  daemon = await startDaemonProcess(directory.path);
+  equal((await hello({ resume: { session, secret } })).answer.locks.length, 1);
+});
+
+Deno.test("[I-12] an HTTP lock that was granted since another client went is kept, however soon the daemon dies", async () => {
+  using directory = temporaryDirectory();
+  let daemon = await startDaemonProcess(directory.path);
+  await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
+  const ask = (wait: number) =>
+    fetch(`http://127.0.0.1:${daemon.httpPort}/v1/locks`, {
+      method: "POST",
+      headers: { "content-type": "application/json" },
+      body: JSON.stringify({ name: "a", wait, ttl: 60_000 }),
+    });
+  const holder = await connect(daemon.url);
+  await holder.acquire("a");
+  const granted = ask(10_000);
+  await eventually("it waits", async () => (await holder.who("a")).waitingCount === 1);
+  const over = granted.then(async ({ status, body }) => {
+    daemon.kill("SIGKILL");
+    await body?.cancel();
+    return status;
+  });
+  await holder[Symbol.asyncDispose]();
+  equal(await over, 201);
+  daemon = await restart(daemon, directory.path, "SIGKILL");
+  const { status, body } = await ask(0);
+  await body?.cancel();
+  equal(status, 423);
+});
+
+/** What metrics tell of all locks and waits but those in CR. */
+async function countLasting({ httpPort }: DaemonProcess): Promise<object> {
+  const samples = Object.entries(await scrapeLocks(httpPort));
+  return samples.filter(([sample]) => !/CR|losses/.test(sample));
+}
+
+for (const flags of [[], ["--sole"]]) {
+  Deno.test(`[I-18] locks of every kind go on after restarts ${flags.join()}`, async () => {
+    using directory = temporaryDirectory();
+    let daemon = await startDaemonProcess(directory.path, flags);
+    await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
+    const grace = 30_000;
+    await using one = await connect(daemon.url, { grace });
+    await using other = await connect(daemon.webSocketUrl, { grace });
+    const path = await one.acquire("repo/src", { tree: true });
+    const reader = await one.acquire("shared", { mode: "PR" });
+    const readers = await other.acquire("shared", { mode: "PR" });
+    const writers = [await one.acquire("sums", { mode: "CW" }), await other.acquire("sums", { mode: "CW" })];
+    const renewed = await one.acquire("renewed", { ttl: 8_000 });
+    // In a mode of its own: it may end at any time.
+    const short = await one.acquire("short", { mode: "CR", maxHold: 12_000 });
+    const job = await one.acquire("job", { every: 60_000 });
+    const kept = await other.acquire("kept", { atLeast: 60_000 });
+    const asked: string[] = [];
+    const yielding = await one.acquire("yielding", { onYield: ({ name }) => void asked.push(name) });
+    const valued = await one.acquire("valued");
+    await valued.setValue("half");
+    const reworked = await one.acquire("reworked", { mode: "PW" });
+    await reworked.setValue("draft");
+    await kept.release();
+    const converted = reader.convert("EX", { wait: 60_000 });
+    // When the test fails before, that is what it reports.
+    converted.catch(() => {});
+    const many = await Promise.all(
+      Array.from({ length: 2_000 }, (_, index) => other.acquire(`many/${index}`)),
+    );
+    const all = [path, reader, readers, ...writers, renewed, job, yielding, valued, reworked, ...many];
+    const tokens = all.map(({ token }) => token);
+    const counted = await countLasting(daemon);
+    const startedMs = performance.now();
+    for (const signal of ["SIGKILL", "SIGTERM", "SIGKILL"] as const) {
+      daemon = await restart(daemon, directory.path, signal, flags);
+      await Promise.all(all.map(async (lock) => ok(await lock.verify(), lock.signal.reason ?? lock.name)));
+      deepEqual(all.map(({ token }) => token), tokens);
+      deepEqual(await countLasting(daemon), counted);
+      const heldForS = (performance.now() - startedMs) / 1_000;
+      ok((await scrape(daemon.httpPort)).get('distrilock_oldest_hold_seconds{class="other"}')! >= heldForS);
+      await using third = await connect(daemon.url);
+      for (const name of ["shared", "sums", "renewed", "job", "kept", "valued", "many/7"]) {
+        equal(await third.tryAcquire(name), null, name);
+      }
+      equal(await third.tryAcquire("repo/src/main.ts", { tree: true }), null);
+      ok(await third.tryAcquire("repo/doc", { tree: true }));
+    }
+    await readers.release();
+    await converted;
+    equal(reader.mode, "EX");
+    ok(reader.token > tokens[1]!);
+    await job.markDone();
+    await job.release();
+    await valued.setValue("whole");
+    await valued.release();
+    await reworked.convert("EX");
+    await reworked.release();
+    await using third = await connect(daemon.url);
+    deepEqual((await third.acquire("valued")).value, { text: "whole", valid: true });
+    deepEqual((await third.acquire("reworked")).value, { text: "draft", valid: true });
+    await rejects(third.acquire("job", { every: 60_000 }), { code: "DONE" });
+    const next = third.acquire("yielding");
+    await eventually("the holder is asked", () => asked.length > 0);
+    await yielding.release();
+    await next;
+    await eventually("its longest time is over", () => short.signal.aborted);
+    equal(short.signal.reason.reason, "max-hold");
+    ok(renewed.held);
+  });
+}
+
+Deno.test("[H-7] [H-15] a request that waits when its daemon ends gets nothing, there or at the next one", async () => {
+  using directory = temporaryDirectory();
+  let daemon = await startDaemonProcess(directory.path, ["--drain-timeout=0"]);
+  await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
+  const peer = new RestPeer(daemon);
+  // Its lock ends with the daemon.
+  await using plain = await connectRaw(daemon, "tcp");
+  await plain.ask({ id: 1, op: "acquire", name: "a" });
+  const waits = peer.ask("POST /v1/locks", { body: { name: "a", wait: 60_000, ttl: 600_000 } });
+  await peer.untilWaiting("a", 1);
+  daemon.kill("SIGTERM");
+  const { status, body } = await waits;
+  deepEqual([status, body.code], [503, "DRAINING"]);
+  await daemon.status;
+  daemon = await startDaemonProcess(directory.path);
+  await new RestPeer(daemon).acquire({ name: "a", wait: 0 });
+});
+
+Deno.test("[H-15] SIGTERM refuses the waits and acquires of HTTP at once, though their locks go on", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path, ["--drain-timeout=1h"]);
+  const peer = new RestPeer(daemon);
+  // The daemon waits for its lock.
+  await using plain = await connectRaw(daemon, "tcp");
+  await plain.ask({ id: 1, op: "acquire", name: "terraform/a", mode: "PR" });
+  const { lock, key, session } = await peer.acquire({ name: "terraform/a", mode: "PR", ttl: 600_000 });
+  const convert = () =>
+    peer.ask(`POST /v1/locks/${lock}/convert`, { key, body: { mode: "EX", wait: 60_000 } });
+  const waits = [
+    peer.ask("POST /v1/locks", { body: { name: "terraform/a", wait: 60_000 } }),
+    peer.ask("LOCK /terraform/a?wait=60000", { body: { ID: "1" } }),
+  ];
+  await peer.untilWaiting("terraform/a", 2);
+  waits.push(convert());
+  await eventually(
+    "a conversion",
+    async () => (await peer.ask("GET /v1/names/terraform/a")).body.held[1].convertingTo,
+  );
+  daemon.kill("SIGTERM");
+  const answers = await within("the refusals", Promise.all(waits));
+  answers.push(await within("a refusal", convert()));
+  answers.push(await peer.ask("POST /v1/locks", { key, body: { name: "b", session } }));
+  deepEqual(answers.map(({ body }) => body.code), Array(5).fill("DRAINING"));
+  equal((await peer.ask(`POST /v1/locks/${lock}/renew`, { key })).status, 200);
+});
+
+Deno.test("[H-52] a state is unlocked at the next daemon; a lock of DoubleDutch ends with its own", async () => {
+  using directory = temporaryDirectory();
+  let daemon = await startDaemonProcess(directory.path);
+  await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
+  const ask = async (method: string, path: string, body?: object) => {
+    const url = `http://127.0.0.1:${daemon.httpPort}/${path}`;
+    const headers = { "content-type": "application/json" };
+    const response = await fetch(url, { method, headers, body: body ? JSON.stringify(body) : null });
+    return { status: response.status, text: await response.text() };
+  };
+  const [ours, theirs] = [{ ID: "1", Who: "ana@app1" }, { ID: "2", Who: "bob@app2" }];
+  equal((await ask("LOCK", "terraform/prod", ours)).status, 200);
+  notEqual((await ask("GET", "getLock/a")).text, "false");
+  daemon = await restart(daemon, directory.path, "SIGKILL");
+  equal((await ask("LOCK", "terraform/prod", theirs)).status, 423);
+  notEqual((await ask("GET", "getLock/a")).text, "false");
+  equal((await ask("UNLOCK", "terraform/prod", theirs)).status, 404);
+  equal((await ask("UNLOCK", "terraform/prod", ours)).status, 200);
+  equal((await ask("LOCK", "terraform/prod", theirs)).status, 200);
+});
+
+Deno.test("[H-52] [H-53] after a restart a state is locked by its job, or by who forces it", async () => {
+  using directory = temporaryDirectory();
+  let daemon = await startDaemonProcess(directory.path);
+  await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
+  const peer = new RestPeer(daemon);
+  const [job, next] = [{ ID: "1", Who: "ci@runner" }, { ID: "2", Who: "ana@app1" }];
+  for (const state of ["again", "terraform", "tofu"]) {
+    await peer.ask(`LOCK /terraform/${state}`, { body: job });
+  }
+  daemon = await restart(daemon, directory.path, "SIGKILL");
+  equal((await peer.ask("LOCK /terraform/again", { body: job })).status, 200);
+  for (const state of ["terraform", "tofu"]) {
+    const { status, body: { ID, Who } } = await peer.ask(`LOCK /terraform/${state}`, { body: next });
+    deepEqual([status, Who], [423, job.Who]);
+    equal(
+      (await peer.ask(`UNLOCK /terraform/${state}`, { body: state === "tofu" ? { ID } : {} })).status,
+      200,
+    );
+    equal((await peer.ask(`LOCK /terraform/${state}`, { body: next })).status, 200);
+  }
+});
+
+for (const flags of [[], ["--sole"]]) {
+  Deno.test(`[P-44] a lock whose client has not come back since a restart is broken ${flags.join()}`, async () => {
+    using directory = temporaryDirectory();
+    let daemon = await startDaemonProcess(directory.path, flags);
+    await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
+    await using client = await connectRaw(daemon, "tcp", { hello: false });
+    const { session, secret } = await client.ask({ id: 1, op: "hello", version: 1, grace: 600_000 });
+    await client.ask({ id: 2, op: "acquire", name: "broken" });
+    await client.ask({ id: 3, op: "acquire", name: "kept" });
+    daemon = await restart(daemon, directory.path, "SIGKILL", flags);
+    await using other = await connect(daemon.url);
+    const { outsideHolder: { token = 0 } = {} } = await other.who("broken");
+    const breakIt = (token: number) => other.break("broken", { token, reason: "host is gone" });
+    await rejects(breakIt(token - 1), { code: "NOT_HELD" });
+    const waiting = other.acquire("broken");
+    await eventually("it waits", async () => (await other.who("broken")).waitingCount === 1);
+    deepEqual((await breakIt(token)).map((party) => party.session), [session]);
+    await waiting;
+    await rejects(breakIt(token), { code: "STALE_TOKEN" });
+    await using again = await connectRaw(daemon, "tcp", { hello: false });
+    const { locks = [] } = await again.ask({ id: 4, op: "hello", version: 1, resume: { session, secret } });
+    deepEqual(locks.map(({ name }: HeldLock) => name), ["kept"]);
+  });
+}
+
+Deno.test("[I-18] a name that is kept after its release is free when that is over, also after a restart", async () => {
+  using directory = temporaryDirectory();
+  let daemon = await startDaemonProcess(directory.path);
+  await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
+  await using client = await connect(daemon.url, { grace: 30_000 });
+  const [kept, held] = [await client.acquire("kept", { atLeast: 3_000 }), await client.acquire("held")];
+  const sinceOf = async (each: Client) => (await each.who("kept")).held[0]?.since ?? NaN;
+  const firstMs = await sinceOf(client);
+  await kept.release();
+  daemon = await restart(daemon, directory.path, "SIGKILL");
+  ok(await held.verify());
+  await using other = await connect(daemon.url);
+  await other.acquire("kept", { wait: 8_000 });
+  // Two daemons have rounded these times.
+  const keptMs = await sinceOf(other) - firstMs;
+  ok(keptMs > 2_990, `the name was another's after ${keptMs} ms`);
+});
+
+Deno.test("[P-15] a session that has ended is gone at the next daemon, though a name of it stays taken", async () => {
+  using directory = temporaryDirectory();
+  let daemon = await startDaemonProcess(directory.path);
+  await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
+  await using client = await connectRaw(daemon, "tcp", { hello: false });
+  const { session, secret } = await client.ask({ id: 1, op: "hello", version: 1, grace: 60_000 });
+  await client.ask({ id: 2, op: "acquire", name: "kept", atLeast: 60_000 });
+  await client.ask({ id: 3, op: "bye" });
+  daemon = await restart(daemon, directory.path, "SIGKILL");
+  await using again = await connectRaw(daemon, "tcp", { hello: false });
+  const resume = { session, secret };
+  equal((await again.ask({ id: 4, op: "hello", version: 1, resume })).error?.code, "SESSION_GONE");
+  await using other = await connect(daemon.url);
+  equal(await other.tryAcquire("kept"), null);
+});
+
+Deno.test("[I-18] requests for one HTTP lock that come at once to the next daemon are all answered", async () => {
+  using directory = temporaryDirectory();
+  let daemon = await startDaemonProcess(directory.path);
+  await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
+  const url = () => `http://127.0.0.1:${daemon.httpPort}/v1/locks`;
+  const body = JSON.stringify({ name: "a", ttl: 60_000 });
+  const headers = { "content-type": "application/json" };
+  const { lock, key, session } = await (await fetch(url(), { method: "POST", headers, body })).json();
+  daemon = await restart(daemon, directory.path, "SIGKILL");
+  const own = { ...headers, "distrilock-key": key };
+  const second = JSON.stringify({ name: "b", session });
+  const statuses = await Promise.all([
+    ...["renew", "verify", "renew"].map((verb) =>
+      fetch(`${url()}/${lock}/${verb}`, { method: "POST", headers: own })
+    ),
+    fetch(url(), { method: "POST", headers: own, body: second }),
+  ].map(async (asked) => {
+    const response = await asked;
+    await response.body?.cancel();
+    return response.status;
+  }));
+  deepEqual(statuses, [200, 200, 200, 201]);
+});
+
+Deno.test("[I-18] who waits keeps the place in the queue, although nothing happened before the daemon died", async () => {
+  using directory = temporaryDirectory();
+  // Any answer has the daemon write down all waits, also that to a ping: so none comes for a minute.
+  const flags = ["--heartbeat=0"];
+  let daemon = await startDaemonProcess(directory.path, flags);
+  await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
+  const isWritten = (reason: string) =>
+    [...Deno.readDirSync(`${directory.path}/.distrilock`)].some(({ name }) =>
+      name.startsWith("journal-") &&
+      Deno.readTextFileSync(`${directory.path}/.distrilock/${name}`).includes(reason)
+    );
+  const grace = 600_000;
+  await using holder = await connect(daemon.url, { grace });
+  await using one = await connect(daemon.url, { grace });
+  await using other = await connect(daemon.url, { grace });
+  const held = await holder.acquire("a");
+  const order: string[] = [];
+  const waits: Promise<void>[] = [];
+  for (const [client, reason] of [[one, "first"], [other, "second"]] as const) {
+    const wait = client.acquire("a", { reason }).then(async (lock) => {
+      order.push(reason);
+      await lock.release();
+    });
+    // When the test fails before, that is what it reports.
+    wait.catch(() => {});
+    waits.push(wait);
+    await eventually(`the ${reason} wait is written down`, () => isWritten(reason));
+  }
+  daemon = await restart(daemon, directory.path, "SIGKILL", flags);
+  await eventually("both wait", async () => (await holder.who("a")).waitingCount === 2);
+  await held.release();
+  await Promise.all(waits);
+  deepEqual(order, ["first", "second"]);
+});
+
+Deno.test("[P-56] a client that keeps its session over a restart goes on watching, and is told of the gap", async () => {
+  using directory = temporaryDirectory();
+  let daemon = await startDaemonProcess(directory.path);
+  await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
+  await using client = await connect(daemon.url, { grace: 30_000 });
+  const held = await client.acquire("held");
+  await using watch = client.watch("w/");
+  await watch.ready;
+  daemon = await restart(daemon, directory.path, "SIGKILL");
+  ok(await held.verify());
+  deepEqual((await within("the gap", watch.next())).value, { event: "resync" });
+  await using other = await connect(daemon.url);
+  await other.acquire("w/1");
+  const { value } = await within("the next event", watch.next());
+  deepEqual(value?.event === "granted" && value.name, "w/1");
+});
+
+Deno.test("[I-18] locks and waits keep what is left of their times when the next daemon is in a container with clocks of its own", async () => {
+  if (Deno.uid() !== 0) return console.log("not tried: only root can make a time namespace");
+  using directory = temporaryDirectory();
+  await using before = await startDaemonProcess(directory.path);
+  await using one = await connect(before.url, { grace: 30_000 });
+  await using other = await connect(before.url, { grace: 30_000 });
+  const held = await one.acquire("held", { maxHold: 600_000 });
+  const wanted = other.acquire("held", { wait: 600_000 });
+  await eventually("it waits", async () => (await one.who("held")).waitingCount === 1);
+  before.kill("SIGKILL");
+  await before.status;
+  // See time_namespaces(7).
+  const contained = ["unshare", "--time", "--monotonic", "3600", "--boottime", "7200"];
+  const address = `--address=127.0.0.1:${before.tcpPort}`;
+  await using _after = await startDaemonProcess(directory.path, [address], {}, [], contained);
+  ok(await within("the client is back", held.verify()));
+  await held.release();
+  ok((await within("the wait is granted", wanted)).held);
+});
+
+Deno.test("[I-18] a daemon that stops keeps its address while it waits for its clients, and has their sessions", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path);
+  using slow = await Deno.connect({ port: daemon.tcpPort });
+  await slow.write(new TextEncoder().encode('{"id":1,"op":"hello","version":1}\n'));
+  const buffer = new Uint8Array(4_096);
+  await slow.read(buffer);
+  const stopped = daemon.daemon.stop();
+  // It is told of the end, and does not close its side.
+  while (await slow.read(buffer) !== null);
+  throws(() => Deno.listen({ hostname: "127.0.0.1", port: daemon.tcpPort }).close(), Deno.errors.AddrInUse);
+  await slow.closeWrite();
+  await stopped;
+});
+
+for (const transport of TRANSPORTS) {
+  for (const how of ["stop", "drain"] as const) {
+    Deno.test(`[P-15] [I-18] a resume during the ${how} of a daemon is left to the next one: ${transport}`, async () => {
+      using directory = temporaryDirectory();
+      await using daemon = await startDaemon(directory.path);
+      const hello = { op: "hello", version: 1 };
+      await using holder = await connectRaw(daemon, transport, { hello: false });
+      const { session, secret } = await holder.ask({ ...hello, id: 1, grace: 60_000 });
+      const { token } = await holder.ask({ id: 2, op: "acquire", name: "job" });
+      await using late = await connectRaw(daemon, transport, { hello: false });
+      await late.ask({ id: 1, op: "ping" });
+      const stopped = daemon.daemon[how]();
+      equal(await holder.hear(), undefined);
+      const resume = { ...hello, resume: { session, secret } };
+      equal((await late.ask({ ...resume, id: 3 })).error?.code, "DRAINING");
+      equal(await late.hear(), undefined);
+      await stopped;
+      await using next = await startDaemon(directory.path);
+      await using back = await connectRaw(next, transport, { hello: false });
+      equal((await back.ask({ ...resume, id: 4 })).locks[0].token, token);
+    });
+  }
+}
+
+Deno.test("[P-51] [I-18] a session that comes to a draining daemon while its own restarts is left to that one", async () => {
+  using directory = temporaryDirectory();
+  await using leaving = await startDaemon(directory.path, ["--drain-timeout", "60s"]);
+  await using home = await startDaemon(directory.path);
+  const hello = { op: "hello", version: 1 };
+  await using first = await connectRaw(home, "tcp", { hello: false });
+  const { session, secret } = await first.ask({ ...hello, id: 1, grace: 60_000 });
+  await first.ask({ id: 2, op: "acquire", name: "job" });
+  await using holder = await connectRaw(leaving, "tcp");
+  await holder.ask({ id: 2, op: "acquire", name: "other" });
+  await holder.ask({ id: 3, op: "drain" });
+  await home.daemon.stop();
+  await using guest = await connectRaw(leaving, "tcp", { hello: false });
+  equal((await guest.ask({ ...hello, id: 3, resume: { session, secret } })).locks.length, 1);
+  await holder.ask({ id: 4, op: "release", lock: 2 });
+  while (await holder.hear());
+  await guest.say({ id: 4, op: "verify", lock: 2 });
+  equal((await guest.hear())?.ok, true, "it is waited for, and not told to end its work");
+  await leaving.daemon.stop();
+  await using next = await startDaemon(directory.path);
+  await using back = await connectRaw(next, "tcp", { hello: false });
+  equal((await back.ask({ ...hello, id: 5, resume: { session, secret } })).locks.length, 1);
+});
+
+Deno.test("[I-18] a job is not ended for the drain of a daemon at which it holds nothing", async () => {
+  using directory = temporaryDirectory();
+  await using home = await startDaemon(directory.path, ["--drain-timeout", "60s"]);
+  await using other = await startDaemon(directory.path, ["--drain-timeout", "1s"]);
+  const path = `${directory.path}/../end-${crypto.randomUUID()}`;
+  const script = `touch ${path}; while [ -e ${path} ]; do sleep 0.05; done`;
+  await using job = startCommand(`${home.url},${other.url}`, ["lock", "job", "--", "sh", "-c", script]);
+  await eventually("the job runs", () => existsSync(path));
+  await using admin = await connect(other.url, { reconnect: false });
+  void home.daemon.drain(true);
+  await eventually(
+    "it has a second session",
+    async () => (await Array.fromAsync(admin.administrator.sessions())).length === 2,
+  );
+  await other.daemon.drain(true);
+  Deno.removeSync(path);
+  equal((await job.status).code, 0, job.errors);
+  ok(job.errors.includes(home.url) && !job.errors.includes(other.url), job.errors);
+});
+
+for (const store of ["a directory", "etcd"]) {
+  Deno.test(`[P-51] commands that lock nothing work during a drain, which does not wait for them (${store})`, async () => {
+    using directory = temporaryDirectory();
+    await using daemon = await (store === "etcd" ? startOnEtcd({}) : startDaemon(directory.path));
+    await using holder = await connectRaw(daemon, "tcp");
+    const { token } = await holder.ask({ id: 2, op: "acquire", name: "job" });
+    const run = async (...words: string[]) => {
+      await using command = startCommand(daemon.url, words);
+      return (await command.status).code;
+    };
+    equal(await run("drain"), 0);
+    const asks = [["verify", "job", `--token=${token}`], ["ls"], ["who", "job"], ["status"], ["drain"]];
+    deepEqual(await Promise.all(asks.map((words) => run(...words))), [0, 0, 0, 0, 0]);
+    await using who = startCommand(daemon.url, ["who", "free"]);
+    await who.status;
+    equal(who.errors, "distrilock: nobody holds or waits for free\n");
+    await using watch = startCommand(daemon.url, ["watch"]);
+    await eventually("it watches", () => watch.errors.includes("watching"));
+    await using visitor = await connectRaw(daemon, "tcp", { hello: false });
+    equal((await visitor.ask({ id: 1, op: "hello", version: 1, visit: true })).ok, true);
+    equal((await visitor.ask({ id: 2, op: "acquire", name: "other" })).error.code, "DRAINING");
+    equal(await run("break", "job", `--token=${token}`, "--reason=test"), 0);
+    await within("the end of the daemon", daemon.daemon.stopped);
+    await eventually("the watch has heard of it", () => watch.output.includes("broken"));
+  });
+
+  Deno.test(`[P-51] a command without a grace is ended before the drain takes its lock (${store})`, async () => {
+    using directory = temporaryDirectory();
+    const flags = ["--drain-timeout=4s"];
+    await using daemon =
+      await (store === "etcd" ? startOnEtcd({ flags }) : startDaemon(directory.path, flags));
+    const script = ["sh", "-c", "echo runs; exec sleep 600"];
+    await using job = startCommand(daemon.url, ["lock", "job", "--grace=0", "--", ...script]);
+    await eventually("it runs", () => job.output.includes("runs"));
+    await daemon.daemon.drain();
+    equal((await job.status).code, 76);
+    ok(job.errors.includes("its daemon leaves service, ending the command"), job.errors);
+  });
+
+  Deno.test(`[P-47] [P-51] the kick of the last holder in a drain is answered (${store})`, async () => {
+    using directory = temporaryDirectory();
+    await using daemon = await (store === "etcd" ? startOnEtcd({}) : startDaemon(directory.path));
+    await using holder = await connectRaw(daemon, "tcp", { hello: false });
+    const { session } = await holder.ask({ id: 1, op: "hello", version: 1 });
+    await holder.ask({ id: 2, op: "acquire", name: "job" });
+    await holder.ask({ id: 3, op: "drain" });
+    await using kick = startCommand(daemon.url, ["kick", session, "--reason=test"]);
+    equal((await kick.status).code, 0, kick.errors);
+    await within("the end of the daemon", daemon.daemon.stopped);
+  });
+}
+
+Deno.test("[I-18] verify waits for the next daemon, and finds there the lock of a client that is not back yet", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path);
+  await using holder = await connectRaw(daemon, "tcp", { hello: false });
+  const { session } = await holder.ask({ id: 1, op: "hello", version: 1, grace: 60_000 });
+  const { token } = await holder.ask({ id: 2, op: "acquire", name: "job" });
+  await daemon[Symbol.asyncDispose]();
+  const environment = { DISTRILOCK_NAME: "job", DISTRILOCK_TOKEN: `${token}`, DISTRILOCK_SESSION: session };
+  await using verify = startCommand(daemon.url, ["verify"], { environment });
+  // Longer than commands that only ask would try.
+  await new Promise((resolve) => setTimeout(resolve, 3_000));
+  await using _next = await startDaemonProcess(directory.path, [`--address=127.0.0.1:${daemon.tcpPort}`]);
+  equal((await verify.status).code, 0, verify.errors);
+});
+
+for (const terms of [{ mode: "PR" }, { slots: 3 }]) {
+  Deno.test(`verify finds each of several holders at another daemon, and after that has ended: ${JSON.stringify(terms)}`, async () => {
+    using directory = temporaryDirectory();
+    await using first = await startDaemon(directory.path);
+    await using home = await startDaemon(directory.path);
+    await using peers = new AsyncDisposableStack();
+    const holders = await Array.fromAsync(
+      [1, 2, 3],
+      async () => peers.use(await connectRaw(home, "tcp", { hello: false })),
+    );
+    const locks = await Array.fromAsync(holders, async (holder) => {
+      const { session } = await holder.ask({ id: 1, op: "hello", version: 1, grace: 60_000 });
+      const { token } = await holder.ask({ id: 2, op: "acquire", name: "job", ...terms });
+      return { DISTRILOCK_NAME: "job", DISTRILOCK_TOKEN: `${token}`, DISTRILOCK_SESSION: session };
+    });
+    const codes = (servers: string) =>
+      Promise.all(locks.map(async (environment) => {
+        await using verify = startCommand(servers, ["verify"], { environment });
+        return (await verify.status).code;
+      }));
+    await using watcher = await connect(first.url);
+    await eventually("one is noted", async () => (await watcher.who("job")).outsideHolder);
+    deepEqual(await codes(`${first.url},${home.url}`), [0, 0, 0]);
+    await holders[0]!.ask({ id: 3, op: "release", lock: 2 });
+    deepEqual(await codes(`${first.url},${home.url}`), [76, 0, 0]);
+    await home.daemon.stop();
+    deepEqual(await codes(first.url), [76, 0, 0]);
+    await using lost = startCommand(`${first.url},${home.url}`, ["verify"], { environment: locks[0]! });
+    equal((await lost.status).code, 76);
+    ok(lost.errors.includes(`Cannot connect to ${home.url}`), lost.errors);
+  });
+}
+
+Deno.test("Terraform's lock outlives a killed daemon for its ttl, but no longer than --grace-max", async () => {
+  using directory = temporaryDirectory();
+  await using first = await startDaemonProcess(directory.path, ["--grace-max=20m"]);
+  for (const state of ["short?ttl=600000", "long?ttl=1800000"]) {
+    equal((await new RestPeer(first).ask(`LOCK /terraform/${state}`, { body: { ID: state } })).status, 200);
+  }
+  await using next = await restart(first, directory.path, "SIGKILL");
+  const minutes = async (state: string) => {
+    const { body } = await new RestPeer(next).ask(`GET /v1/names/terraform/${state}`);
+    return Math.round((body.outsideHolder.keptUntil - Date.now()) / 60_000);
+  };
+  deepEqual([await minutes("short"), await minutes("long")], [10, 20]);
+});
+
+for (const request of ["renewal", "release", "grant over TCP", "grant over WebSocket"]) {
+  Deno.test(`[I-1] [H-6] a daemon ends before it answers a ${request} that its journal contradicts`, async () => {
+    using directory = temporaryDirectory();
+    const ignoringLimit = ["env", "--ignore-signal=XFSZ"];
+    await using daemon = await startDaemonProcess(directory.path, [], {}, [], ignoringLimit);
+    const rest = new RestPeer(daemon);
+    const { lock, key } = await rest.acquire({ name: "x", mode: "PR", ttl: 600_000 });
+    const renew = () => rest.ask(`POST /v1/locks/${lock}/renew`, { key, body: {} });
+    await using client = await connect(request.endsWith("TCP") ? daemon.url : daemon.webSocketUrl, {
+      grace: 60_000,
+    });
+    let shared;
+    {
+      using _failed = failDisk(daemon, directory.path);
+      // The journal is true without those who hold nothing.
+      equal((await rest.ask("POST /v1/locks", { body: { name: "x", wait: 0 } })).status, 423);
+      await (await connect(daemon.url, { grace: 60_000 })).close();
+      // A second reader needs no write to the lock file.
+      if (request.startsWith("grant")) shared = client.acquire("x", { mode: "PR" });
+      else await rejects(request === "renewal" ? renew() : rest.release({ lock, key }), TypeError);
+      const ended = daemon.status.then(({ code }) => code);
+      equal(await within("it ends", Promise.race([ended, shared?.then(() => "granted") ?? ended])), 70);
+    }
+    await using _next = await restart(daemon, directory.path);
+    match(JSON.stringify(daemon.log.at(-1)), /daemon.broken.*neither written nor deleted \(EISDIR\).*EFBIG/);
+    equal((await renew()).status, 200);
+    await (await shared)?.release();
+    await client.close();
+  });
+}
+
+Deno.test("[I-18] a lock whose file is busy at a resume goes on later; only the log has its path", async () => {
+  using directory = temporaryDirectory();
+  await using first = await startDaemonProcess(directory.path);
+  const url = `http://127.0.0.1:${first.httpPort}/v1/locks`;
+  const asked = { headers: { "Content-Type": "application/json" }, body: '{"name":"x","ttl":600000}' };
+  const { lock, key } = await (await fetch(url, { method: "POST", ...asked })).json();
+  const renew = async () => {
+    const response = await fetch(`${url}/${lock}/renew`, {
+      method: "POST",
+      headers: { "Distrilock-Key": key },
+    });
+    return [response.status, (await response.json()).detail];
+  };
+  await using next = await restart(first, directory.path, "SIGKILL");
+  {
+    using stack = new DisposableStack();
+    const fd = stack.adopt(LIBC.open(`${directory.path}/x.lck`, "existing"), (fd) => void LIBC.close(fd));
+    await eventually("the file is ours", () => LIBC.tryLock(fd, LOCK_WRITE, 0, LOCK_TO_END) === 0);
+    deepEqual(await renew(), [503, "Cannot lock x.lck now: another process has it"]);
+  }
+  deepEqual(await renew(), [200, undefined]);
+  const line = await eventually(
+    "it is logged",
+    () => next.log.find(({ event }) => event === "directory.failed"),
+  );
+  equal(line.error, `Cannot lock ${directory.path}/x.lck now: another process has it`);
+});

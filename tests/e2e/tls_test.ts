@@ -1,0 +1,627 @@
+// TLS on both ports, and certificates that are replaced while connections live.
+import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
+import { once } from "node:events";
+import { type AddressInfo, connect as connectTcp } from "node:net";
+import { Duplex } from "node:stream";
+import { connect as connectTls, createServer } from "node:tls";
+import { connect } from "../../client/connect.ts";
+import { ConnectionError } from "../../client/errors.ts";
+import { type Transport } from "../../client/transport/transport.ts";
+import { socketOpener } from "../../client/transport/sockets.ts";
+import { type LogFields, SILENT_LOG } from "../../server/runtime/log.ts";
+import { GrpcCalls } from "../../server/store/etcd/grpc_calls.ts";
+import { decrypt, isConnectionError, secureContext, TlsSocket } from "../../server/net/port.ts";
+import {
+  type Certificates,
+  forgeCertificates,
+  hasOpenssl,
+  makeCertificates,
+  selfSigned,
+  startTlsDaemon,
+} from "../support/certificates.ts";
+import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
+import { eventually, within } from "../support/eventually.ts";
+import { overTcp } from "../support/hostile_input.ts";
+import { UPGRADE } from "../support/raw_http.ts";
+import { OPCODE, webSocketBytes } from "../support/raw_web_socket.ts";
+
+const ignore = !hasOpenssl();
+
+Deno.test({
+  name: "connect says what is missing where TLS is not spoken, or its authority is not known",
+  ignore,
+  async fn() {
+    using files = temporaryDirectory();
+    using directory = temporaryDirectory();
+    const { cert, key } = makeCertificates(files.path, "right");
+    await using daemon = await startDaemon(directory.path, ["--tls-cert", cert, "--tls-key", key]);
+    const place = `localhost:${daemon.tcpPort}`;
+    await rejects(
+      connect(`distrilocks://${place}`),
+      /want the certificate of its authority \(--ca-file, ca\)$/,
+    );
+    await rejects(connect(`distrilock://${place}`), / and speaks TLS, want distrilocks:\/\/$/);
+    await using plain = await startDaemon(`${directory.path}/plain`);
+    const wrong = [["ws", plain.tcpPort], ["ws", daemon.httpPort], ["wss", plain.httpPort]];
+    const hint = /is that its port for HTTP, and does it want ws:\/\/ or wss:/;
+    await Promise.all(wrong.map(([scheme, port]) => rejects(connect(`${scheme}://localhost:${port}`), hint)));
+    for (const port of [plain.tcpPort, plain.httpPort]) {
+      await rejects(
+        connect(`distrilocks://localhost:${port}`),
+        /: it speaks no TLS, or another version; without TLS want distrilock:\/\/$/,
+      );
+    }
+  },
+});
+
+Deno.test({
+  name: "[P-89] who speaks TLS to a plain port, or none to one with TLS, is told so, and so is the operator",
+  ignore,
+  async fn() {
+    using files = temporaryDirectory();
+    using directory = temporaryDirectory();
+    const { cert, key } = makeCertificates(files.path, "right");
+    const logged: unknown[] = [];
+    const warn = (event: string, fields?: LogFields) => void logged.push([event, fields?.["speaks"]]);
+    const log = { ...SILENT_LOG, warn };
+    const flags = ["--tls-cert", cert, "--tls-key", key];
+    await using withTls = await startDaemon(`${directory.path}/tls`, flags, { log });
+    await using plain = await startDaemon(`${directory.path}/plain`, [], { log });
+    for (
+      const [port, scheme, use] of [[withTls.tcpPort, "distrilocks://", "TCP clients"], [
+        withTls.httpPort,
+        "https://",
+        "HTTP",
+      ]] as const
+    ) {
+      const response = await fetch(`http://127.0.0.1:${port}/livez`);
+      equal(response.status, 400);
+      match(
+        await response.text(),
+        new RegExp(`: this is the port for ${use} and speaks TLS, want ${scheme}`),
+      );
+      const { id, error } = JSON.parse(await answerTo(port, `${JSON.stringify(HELLO)}\n`));
+      deepEqual([id, error.code], [null, "BAD_REQUEST"]);
+      match(await answerTo(port, "\x4b\x7f\x03\x01"), /LockResponse.*and speaks TLS/s, "in gob");
+      match(error.message, new RegExp(`: this is the port for ${use} and speaks TLS, want ${scheme}`));
+    }
+    for (const port of [plain.tcpPort, plain.httpPort]) {
+      // The beginning of a record with a ClientHello is answered by a fatal alert: protocol_version.
+      const answer = await answerTo(port, "\x16\x03\x01\x00\x05\x01\x00\x00\x01\x03");
+      equal(answer.trimEnd(), "\x15\x03\x01\x00\x02\x02\x46");
+    }
+    // The beginning of gob, whose programs cannot show an answer.
+    await using other = await startDaemon(`${directory.path}/other`, [], { log });
+    await answerTo(other.httpPort, "\x4b\x7f\x03\x01");
+    const kinds = new Set(logged.map((line) => JSON.stringify(line)));
+    deepEqual([...kinds].sort(), [
+      '["http.wrong_port","TLS"]',
+      '["http.wrong_port","no TLS"]',
+      '["http.wrong_port","the protocol of TCP clients"]',
+      '["tcp.wrong_port","TLS"]',
+      '["tcp.wrong_port","no TLS"]',
+    ]);
+  },
+});
+
+Deno.test({
+  name: "a lock goes on when the authority of its daemon was replaced, if the client is told to look again",
+  ignore,
+  async fn() {
+    using files = temporaryDirectory();
+    using directory = temporaryDirectory();
+    const start = (name: string, port: number) => {
+      const { ca, cert, key } = makeCertificates(files.path, name);
+      Deno.copyFileSync(ca, `${files.path}/ca.pem`);
+      const flags = ["--address", `127.0.0.1:${port}`, "--tls-cert", cert, "--tls-key", key];
+      return startDaemon(directory.path, flags);
+    };
+    const before = await start("before", 0);
+    const ca = () => Deno.readTextFileSync(`${files.path}/ca.pem`);
+    await using client = await connect(`distrilocks://localhost:${before.tcpPort}`, { ca, grace: 20_000 });
+    const lock = await client.acquire("a");
+    await before[Symbol.asyncDispose]();
+    await using _after = await start("after", before.tcpPort);
+    equal(await within("the client is back", lock.verify()), true);
+  },
+});
+
+Deno.test({
+  name: "a client, and a daemon towards etcd, refuse a certificate that has only the name of their authority",
+  ignore,
+  async fn() {
+    using files = temporaryDirectory();
+    const right = makeCertificates(files.path, "right");
+    const [ca, key] = [Deno.readTextFileSync(right.ca), Deno.readTextFileSync(right.key)];
+    for (const cert of forgeCertificates(files.path, "right", right)) {
+      let heard = "";
+      await using server = createServer({ cert, key, ALPNProtocols: ["h2"] }, (socket) => {
+        socket.on("error", () => {}).on("data", (bytes) => (heard += bytes, socket.destroy()));
+      });
+      await once(server.listen(0, "127.0.0.1"), "listening");
+      const place = `localhost:${(server.address() as AddressInfo).port}`;
+      await rejects(connect(`distrilocks://${place}`, { ca }), /invalid peer certificate/);
+      const calls = new GrpcCalls({ endpoints: [`https://${place}`], callMs: 5_000, tls: () => ({ ca }) });
+      await rejects(calls.list({ key: "a", end: "b", limit: 1 }), /invalid peer certificate/);
+      calls.close();
+      equal(heard, "");
+    }
+  },
+});
+
+Deno.test({
+  name: "a client on Deno says what is wrong with a certificate of a plain openssl req -x509",
+  ignore,
+  async fn() {
+    using files = temporaryDirectory();
+    const made = makeCertificates(files.path, "right");
+    const cert = selfSigned(files.path, made);
+    await using daemon = await startDaemon(`${files.path}/locks`, [
+      "--tls-cert",
+      cert,
+      "--tls-key",
+      made.key,
+    ]);
+    const connecting = connect(`distrilocks://localhost:${daemon.tcpPort}`, {
+      ca: Deno.readTextFileSync(cert),
+    });
+    await rejects(connecting, /want a certificate with subjectAltName and basicConstraints=CA:FALSE/);
+  },
+});
+
+Deno.test({
+  name: "a daemon takes a file with its key before its certificate, and says when that has expired",
+  ignore,
+  async fn() {
+    using files = temporaryDirectory();
+    const { ca, cert, key } = makeCertificates(files.path, "expired", -1);
+    Deno.writeTextFileSync(key, Deno.readTextFileSync(cert), { append: true });
+    const errors: string[] = [];
+    const log = { ...SILENT_LOG, error: (event: string) => void errors.push(event) };
+    await using daemon = await startDaemon(`${files.path}/locks`, ["--tls-cert", key, "--tls-key", key], {
+      log,
+    });
+    deepEqual(errors, ["tls.out_of_date"]);
+    const url = `distrilocks://localhost:${daemon.tcpPort}`;
+    await rejects(connect(url, { ca: Deno.readTextFileSync(ca) }), /invalid peer certificate: .*[Ee]xpired/);
+  },
+});
+
+Deno.test({
+  name: "a daemon refuses a chain with a damaged certificate, and authorities of etcd without any",
+  ignore,
+  async fn() {
+    using files = temporaryDirectory();
+    const { ca, cert, key } = makeCertificates(files.path, "right");
+    const start = async (...flags: string[]) => {
+      await using _daemon = await startDaemon(`${files.path}/locks`, flags);
+    };
+    const append = (text: string) => Deno.writeTextFileSync(cert, text, { append: true });
+    append(Deno.readTextFileSync(ca));
+    await start("--tls-cert", cert, "--tls-key", key);
+    append(Deno.readTextFileSync(ca).split("\n").toSpliced(2, 1).join("\n"));
+    await rejects(start("--tls-cert", cert, "--tls-key", key), { name: "TlsFilesError" });
+    await rejects(start("--etcd", "https://localhost:1", "--etcd-ca", key), /no certificate in PEM/);
+  },
+});
+
+/** All that a port says to a text. */
+async function answerTo(port: number, text: string): Promise<string> {
+  using socket = await Deno.connect({ port });
+  await socket.write(new TextEncoder().encode(text));
+  const buffer = new Uint8Array(1_000);
+  let answer = "";
+  for (;;) {
+    const count = await within("the answer", socket.read(buffer));
+    if (count === null) return answer;
+    answer += new TextDecoder().decode(buffer.subarray(0, count));
+  }
+}
+
+/** A channel that keeps what it hears. */
+async function open(port: number, ca: string, host = "localhost") {
+  const heard: string[] = [];
+  const { promise: ended, resolve: onClose } = Promise.withResolvers<Error | undefined>();
+  let news = Promise.withResolvers<void>();
+  const onMessage = (text: string) => {
+    heard.push(text);
+    news.resolve();
+    news = Promise.withResolvers();
+  };
+  const authority = Deno.readTextFileSync(ca);
+  const transport: Transport = await socketOpener(new URL(`distrilocks://${host}:${port}`), {
+    ca: authority,
+    signal: new AbortController().signal,
+  })({
+    onMessage,
+    onClose,
+  });
+  return {
+    ended,
+    async ask(request: object) {
+      transport.send(JSON.stringify(request));
+      while (heard.length === 0) await within("an answer", news.promise);
+      return JSON.parse(heard.shift() ?? "");
+    },
+    async [Symbol.asyncDispose]() {
+      transport.close();
+      await ended;
+    },
+  };
+}
+
+function copy(from: Certificates, to: Certificates): void {
+  Deno.copyFileSync(from.cert, to.cert);
+  Deno.copyFileSync(from.key, to.key);
+}
+
+const HELLO = { id: 1, op: "hello", version: 1 };
+
+Deno.test({
+  name: "socketOpener speaks with a daemon whose certificate fits, and with no other",
+  ignore,
+  async fn() {
+    using files = temporaryDirectory();
+    using directory = temporaryDirectory();
+    const [right, wrong] = [makeCertificates(files.path, "right"), makeCertificates(files.path, "wrong")];
+    await using daemon = await startDaemon(directory.path, [
+      "--tls-cert",
+      right.cert,
+      "--tls-key",
+      right.key,
+    ]);
+    for (const host of ["localhost", "127.0.0.1"]) {
+      await using channel = await open(daemon.tcpPort, right.ca, host);
+      equal((await channel.ask(HELLO)).ok, true);
+      equal((await channel.ask({ id: 2, op: "acquire", name: "a" })).ok, true);
+      equal((await channel.ask({ id: 3, op: "acquire", name: "a", wait: 0 })).error.code, "BUSY");
+    }
+    await rejects(open(daemon.tcpPort, wrong.ca));
+    await rejects(open(daemon.httpPort, wrong.ca));
+  },
+});
+
+Deno.test({
+  name: "connect speaks TLS with distrilocks://, also by a worker, and believes the authorities of ca alone",
+  ignore,
+  async fn() {
+    using files = temporaryDirectory();
+    using directory = temporaryDirectory();
+    const [right, wrong] = [makeCertificates(files.path, "right"), makeCertificates(files.path, "wrong")];
+    await using daemon = await startDaemon(directory.path, [
+      "--tls-cert",
+      right.cert,
+      "--tls-key",
+      right.key,
+    ]);
+    const url = `distrilocks://localhost:${daemon.tcpPort}`;
+    for (const liveness of ["event-loop", "process"] as const) {
+      // The runtime of the tests checks the types of a worker's program when that is started.
+      const options = { liveness, connectTimeoutMs: 60_000 };
+      await using client = await connect(url, { ...options, ca: Deno.readTextFileSync(right.ca) });
+      ok((await client.acquire(liveness)).held);
+      const untrusted = { name: "ConnectionError", code: "UNSUPPORTED" };
+      await rejects(connect(url, { ...options, ca: Deno.readTextFileSync(wrong.ca) }), untrusted);
+      await rejects(connect(url, options), untrusted);
+      const ca = (() => Deno.readTextFile("/no/such.pem")) as never;
+      await rejects(connect(url, { ...options, ca }), { code: "UNSUPPORTED", message: /ca gives a promise/ });
+    }
+    await rejects(
+      connect(`distrilock://localhost:${daemon.tcpPort}`, { connectTimeoutMs: 1_000 }),
+      ConnectionError,
+    );
+  },
+});
+
+Deno.test({
+  name: "a daemon shows its new certificate after a reload, and keeps connections of before on both ports",
+  ignore,
+  async fn() {
+    using files = temporaryDirectory();
+    using directory = temporaryDirectory();
+    const [old, renewed] = [makeCertificates(files.path, "old"), makeCertificates(files.path, "renewed")];
+    const used = { ...old, cert: `${files.path}/cert.pem`, key: `${files.path}/key.pem` };
+    copy(old, used);
+    await using daemon = await startDaemon(directory.path, ["--tls-cert", used.cert, "--tls-key", used.key]);
+    await using before = await open(daemon.tcpPort, old.ca);
+    await before.ask(HELLO);
+    equal((await before.ask({ id: 2, op: "acquire", name: "a" })).ok, true);
+    using trusting = Deno.createHttpClient({
+      caCerts: [old, renewed].map(({ ca }) => Deno.readTextFileSync(ca)),
+    });
+    const socket = new WebSocket(`wss://localhost:${daemon.httpPort}/v1/ws`, { client: trusting });
+    const messages: string[] = [];
+    const closed = Promise.withResolvers<void>();
+    socket.onclose = () => closed.resolve();
+    let told = Promise.withResolvers<void>();
+    socket.onmessage = ({ data }) => {
+      messages.push(data);
+      told.resolve();
+      told = Promise.withResolvers();
+    };
+    await within("the WebSocket", new Promise((resolve) => socket.onopen = resolve));
+    const say = async (request: object) => {
+      const heard = told.promise;
+      socket.send(JSON.stringify(request));
+      await within("a message", heard);
+      return JSON.parse(messages.pop() ?? "");
+    };
+    await say(HELLO);
+    copy(renewed, used);
+    await daemon.daemon.reloads.get("tls")?.();
+    await using after = await open(daemon.tcpPort, renewed.ca);
+    await rejects(open(daemon.tcpPort, old.ca));
+    equal((await after.ask(HELLO)).ok, true);
+    equal((await after.ask({ id: 2, op: "acquire", name: "a", wait: 0 })).error.code, "BUSY");
+    equal((await before.ask({ id: 3, op: "release", lock: 2 })).ok, true);
+    equal((await say({ id: 2, op: "acquire", name: "b" })).ok, true);
+    using newOnly = Deno.createHttpClient({
+      caCerts: [Deno.readTextFileSync(renewed.ca)],
+      poolMaxIdlePerHost: 0,
+    });
+    const status = await fetch(`https://localhost:${daemon.httpPort}/v1/status`, { client: newOnly });
+    equal((await status.json()).counts.locks, 1);
+    socket.close();
+    await closed.promise;
+  },
+});
+
+Deno.test({
+  name: "a daemon goes on with the certificate that it has when the new one is no good",
+  ignore,
+  async fn() {
+    using files = temporaryDirectory();
+    using directory = temporaryDirectory();
+    const [good, other] = [makeCertificates(files.path, "good"), makeCertificates(files.path, "other")];
+    const [cert, key] = [Deno.readTextFileSync(good.cert), Deno.readTextFileSync(good.key)];
+    await using daemon = await startDaemon(directory.path, ["--tls-cert", good.cert, "--tls-key", good.key]);
+    const spoil: (() => void)[] = [
+      () => Deno.writeTextFileSync(good.cert, "no certificate"),
+      () => Deno.copyFileSync(other.key, good.key),
+      () => Deno.writeTextFileSync(good.key, Deno.readTextFileSync(other.key), { append: true }),
+      () => Deno.removeSync(good.key),
+      () => {
+        const expired = makeCertificates(files.path, "expired", -1);
+        Deno.copyFileSync(expired.cert, good.cert);
+        Deno.copyFileSync(expired.key, good.key);
+      },
+    ];
+    const failures: string[] = [];
+    for (const act of spoil) {
+      Deno.writeTextFileSync(good.cert, cert);
+      Deno.writeTextFileSync(good.key, key);
+      act();
+      await rejects(async () => await daemon.daemon.reloads.get("tls")?.(), (error: Error) => {
+        failures.push(error.name);
+        ok(!error.message.includes("PRIVATE KEY"));
+        return true;
+      });
+      await using channel = await open(daemon.tcpPort, good.ca);
+      equal((await channel.ask(HELLO)).ok, true);
+    }
+    deepEqual(failures, spoil.map(() => "TlsFilesError"));
+  },
+});
+
+Deno.test({
+  name: "[P-12] a connection that speaks no TLS where it is wanted is closed like one without a hello",
+  ignore,
+  async fn() {
+    using files = temporaryDirectory();
+    using directory = temporaryDirectory();
+    const { cert, key } = makeCertificates(files.path, "server");
+    const flags = [
+      "--tls-cert",
+      cert,
+      "--tls-key",
+      key,
+      "--hello-timeout",
+      "50ms",
+      "--request-timeout",
+      "50ms",
+    ];
+    await using daemon = await startDaemon(directory.path, flags);
+    for (const port of [daemon.tcpPort, daemon.httpPort]) {
+      using silent = await Deno.connect({ port });
+      const count = await within("an end", silent.read(new Uint8Array(1)).catch(() => null));
+      equal(count, null);
+    }
+  },
+});
+
+for (const transport of ["tcp", "websocket"]) {
+  Deno.test({
+    name: `[P-60] [I-11] a peer with TLS that does not read is not read either (${transport})`,
+    ignore,
+    async fn() {
+      await using daemon = await startTlsDaemon();
+      await using polite = await connect(daemon.url, { ca: daemon.ca });
+      const port = transport === "tcp" ? daemon.tcpPort : daemon.httpPort;
+      using deaf = await Deno.connectTls({ hostname: "localhost", port, caCerts: [daemon.ca] });
+      const encode = (text: string) => new TextEncoder().encode(text);
+      const frame = (message: object) => {
+        const payload = encode(`${JSON.stringify(message)}\n`);
+        return transport === "tcp" ? payload : webSocketBytes({ opcode: OPCODE.text, payload });
+      };
+      if (transport !== "tcp") {
+        await deaf.write(encode(["GET /v1/ws HTTP/1.1", "Host: localhost", ...UPGRADE, "", ""].join("\r\n")));
+      }
+      await deaf.write(frame(HELLO));
+      const many = Uint8Array.from(
+        Array.from({ length: 2_000 }, () => [...frame({ id: 2, op: "status" })]).flat(),
+      );
+      const BYTES_MAX = 100_000_000;
+      let sent = 0;
+      const sending = (async () => {
+        while (sent < BYTES_MAX) sent += await deaf.write(many.subarray(sent % many.length));
+      })();
+      // Ends with the connection.
+      sending.catch(() => {});
+      // Until nothing more is taken while the daemon answers another client many times.
+      for (let before = -1; sent > before;) {
+        before = sent;
+        for (let count = 0; count < 200; count++) await polite.who("a");
+      }
+      ok(sent < BYTES_MAX / 2, `${sent} bytes were taken`);
+      daemon.kill("SIGKILL");
+      await rejects(sending);
+    },
+  });
+}
+
+Deno.test({
+  name: "handshakes that fail at their first bytes end their connections and nothing else, on both ports",
+  ignore,
+  async fn() {
+    await using daemon = await startTlsDaemon();
+    await using client = await connect(daemon.url, { ca: daemon.ca });
+    const lock = await client.acquire("a");
+    for (let count = 0; count < 40; count++) {
+      await overTcp({ tcpPort: count % 2 ? daemon.tcpPort : daemon.httpPort }, [
+        Uint8Array.of(0x16, ...new Uint8Array(20).fill(0x78)),
+      ]);
+    }
+    equal(await lock.verify(), true);
+    const place = { hostname: "localhost", port: daemon.httpPort, caCerts: [daemon.ca] };
+    const old = await Deno.connectTls({ ...place, alpnProtocols: ["http/1.0"] });
+    await old.write(new TextEncoder().encode("GET /livez HTTP/1.0\r\n\r\n"));
+    match(await within("the answer", new Response(old.readable).text()), /^HTTP\/1.1 200 /);
+  },
+});
+
+Deno.test({
+  name: "a connection whose peer leaves during the handshake is closed, on both ports",
+  ignore,
+  async fn() {
+    await using daemon = await startTlsDaemon(["--hello-timeout", "1h", "--request-timeout", "1h"]);
+    for (const port of [daemon.tcpPort, daemon.httpPort]) {
+      const peer = connectTcp(port, "127.0.0.1").end(Uint8Array.of(0x16, 3, 1, 2, 0, 1));
+      await within("its end", once(peer.resume(), "close"));
+    }
+  },
+});
+
+Deno.test({
+  name: "[P-60] a record that cannot be decrypted ends its connection, on both ports",
+  ignore,
+  async fn() {
+    await using daemon = await startTlsDaemon(["--hello-timeout", "1h", "--request-timeout", "1h"]);
+    const requests = [[daemon.tcpPort, `${JSON.stringify(HELLO)}\n`], [
+      daemon.httpPort,
+      "GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n",
+    ]] as const;
+    for (const [port, request] of requests) {
+      // A relay, to get below TLS.
+      using listener = Deno.listen({ hostname: "127.0.0.1", port: 0 });
+      const plain = await Deno.connect({ port: listener.addr.port });
+      using near = await listener.accept();
+      using far = await Deno.connect({ port });
+      const [up, down] = [passOn(near, far), passOn(far, near)];
+      const secure = await Deno.startTls(plain, {
+        hostname: "localhost",
+        caCerts: [daemon.ca],
+      });
+      await secure.write(new TextEncoder().encode(request));
+      await secure.read(new Uint8Array(4_096));
+      await far.write(Uint8Array.of(0x17, 3, 3, 0, 32, ...new Uint8Array(32)));
+      await within("the daemon hangs up", down);
+      secure.close();
+      await up;
+    }
+  },
+});
+
+Deno.test({
+  name: "a reset below TLS ends the session, and its lock is free, on both ports",
+  ignore,
+  async fn() {
+    await using daemon = await startTlsDaemon(["--heartbeat", "1h"]);
+    await using next = await connect(daemon.url, { ca: daemon.ca });
+    for (const port of [daemon.tcpPort, daemon.httpPort]) {
+      const plain = connectTcp(port, "127.0.0.1");
+      const wired = new Duplex({ read() {}, write: (bytes, _encoding, done) => plain.write(bytes, done) });
+      plain.on("data", (bytes) => wired.push(bytes));
+      const secure = connectTls({ socket: wired, ca: daemon.ca, servername: "localhost" });
+      const lines = [HELLO, { id: 2, op: "acquire", name: "a" }].map((one) => `${JSON.stringify(one)}\n`);
+      if (port === daemon.tcpPort) secure.write(lines.join(""));
+      else {
+        secure.write(["GET /v1/ws HTTP/1.1", "Host: localhost", ...UPGRADE, "", ""].join("\r\n"));
+        await once(secure, "data");
+        for (const line of lines) {
+          secure.write(webSocketBytes({ opcode: OPCODE.text, payload: new TextEncoder().encode(line) }));
+        }
+      }
+      await eventually("it is held", async () => (await next.who("a")).held.length === 1);
+      await once(plain.resetAndDestroy(), "close");
+      await (await within("the lock", next.acquire("a"))).release();
+      secure.destroy();
+    }
+  },
+});
+
+Deno.test({
+  name: "[P-60] what follows a peer's close_notify is not passed to the runtime, which would keep it",
+  ignore,
+  async fn() {
+    using files = temporaryDirectory();
+    const { ca, cert, key } = makeCertificates(files.path, "server");
+    const read = (path: string) => Deno.readTextFileSync(path);
+    // Neither end of the wire passes its own end on.
+    const near: Duplex = wire(() => far);
+    const far: Duplex = wire(() => near);
+    let pieces = 0;
+    const run = <T>(_client: unknown, work: () => T) => (pieces++, Promise.resolve(work()));
+    const context = secureContext({ cert: read(cert), key: read(key) });
+    const server = decrypt(far, { secureContext: context, scheduler: { run }, peer: "" });
+    server.allowHalfOpen = true;
+    const client = connectTls({ socket: near, ca: read(ca), servername: "localhost" }).end("last words");
+    await once(server.resume(), "end");
+    const before = pieces;
+    far.push(new Uint8Array(1_000_000));
+    await eventually("the bytes are read", () => far.readableLength === 0);
+    equal(pieces, before);
+    for (const stream of [client, server]) stream.destroy();
+  },
+});
+
+Deno.test({
+  name:
+    "[P-86] the end of a TLS connection waits for its peer's turn, also a reset: thousands may come at once",
+  ignore,
+  async fn() {
+    using files = temporaryDirectory();
+    const { cert, key } = makeCertificates(files.path, "server");
+    const context = secureContext({ cert: Deno.readTextFileSync(cert), key: Deno.readTextFileSync(key) });
+    using listener = Deno.listen({ hostname: "127.0.0.1", port: 0 });
+    for (const end of ["destroy", "resetAndDestroy"] as const) {
+      const [asked, turn] = [Promise.withResolvers<string>(), Promise.withResolvers<void>()];
+      const run = () => (asked.resolve("waits"), turn.promise);
+      const peer = connectTcp(listener.addr.port, "127.0.0.1");
+      const [connection] = await Promise.all([listener.accept(), once(peer, "connect")]);
+      const options = { secureContext: context, scheduler: { run }, peer: "" };
+      const socket = new TlsSocket(connection, options, () => Promise.resolve(undefined));
+      const ended = Promise.allSettled([socket.read(new Uint8Array(1))]).then(() => "ended");
+      await once(peer[end](), "close");
+      equal(await Promise.race([asked.promise, ended]), "waits", end);
+      turn.resolve();
+      await within("its end", ended);
+      socket.close();
+    }
+  },
+});
+
+function wire(peer: () => Duplex): Duplex {
+  return new Duplex({ read() {}, write: (bytes, _encoding, done) => (peer().push(bytes), done()) });
+}
+
+/** Passes bytes on until one of the connections has ended. */
+async function passOn(from: Deno.TcpConn, to: Deno.TcpConn): Promise<void> {
+  const buffer = new Uint8Array(65_536);
+  try {
+    for (let count = await from.read(buffer); count !== null; count = await from.read(buffer)) {
+      for (let sent = 0; sent < count;) sent += await to.write(buffer.subarray(sent, count));
+    }
+  } catch (error) {
+    if (!isConnectionError(error)) throw error;
+  }
+}

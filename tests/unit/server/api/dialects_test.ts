@@ -1,0 +1,481 @@
+import fc from "fast-check";
+// What only shows when a store takes its time to answer; the rules themselves are proved in
+// tests/conformance/text_lines_test.ts.
+import type { Fault } from "../../../../client/protocol/codes.ts";
+import { deepEqual, equal, match, ok } from "node:assert/strict";
+import type { ErrorAnswer, HelloAnswer, PingAnswer } from "../../../../client/protocol/messages.ts";
+import type { Wire } from "../../../../server/api/conversation.ts";
+import { COMMAND, LegacyConversation } from "../../../../server/api/compat/original.ts";
+import { NativeConversation, type NativeOptions } from "../../../../server/api/native.ts";
+import { NO_NONCE, readTextLine, TextConversation } from "../../../../server/api/compat/godistlock.ts";
+// What only shows when a store takes its time to answer; the rules themselves are proved in
+// tests/conformance/legacy_json_test.ts.
+import { OPEN_ACCESS } from "../../../../server/session/access.ts";
+import { EtcdStore } from "../../../../server/store/etcd/etcd_store.ts";
+import type { SessionId, Store } from "../../../../server/store/store.ts";
+import { startOnEtcd } from "../../../support/daemon.ts";
+import { within } from "../../../support/eventually.ts";
+import { FakeEtcd } from "../../../support/fake_etcd.ts";
+import { connectRaw, TRANSPORTS } from "../../../support/raw_peer.ts";
+import { SessionBench } from "../../../support/session_bench.ts";
+import { ScriptedSessions } from "./scripted_sessions.ts";
+import { ANY_TEXT } from "../../../support/any_text.ts";
+
+function begin(): { conversation: TextConversation; script: ScriptedSessions } {
+  const script = new ScriptedSessions();
+  return {
+    script,
+    conversation: new TextConversation({ sessions: script.sessions, textSilenceMs: 50 }, script.wire),
+  };
+}
+
+Deno.test("TextConversation asks under ids that rise, for one owner, with the timeout as time to live", () => {
+  const { conversation, script } = begin();
+  for (const line of ["ON a 500 n1", "TRY b 600 n2", "IS c n3"]) conversation.receive(line);
+  deepEqual(script.asked, [
+    'acquire 1 {"names":["a"],"mode":"EX","ttl":500,"owner":"connection"}',
+    'acquire 2 {"names":["b"],"mode":"EX","wait":0,"ttl":600,"owner":"connection"}',
+    "who 3 c",
+  ]);
+  deepEqual(script.said, []);
+});
+
+Deno.test("TextConversation gives answers in the order in which they are decided", () => {
+  const { conversation, script } = begin();
+  for (const line of ["ON a 500 n1", "TRY b 600 n2"]) conversation.receive(line);
+  script.grant(2, "b", 7);
+  script.grant(1, "a", 8);
+  deepEqual(script.said, ["GIVE n2 7", "GIVE n1 8"]);
+});
+
+Deno.test("[T-9] TextConversation forgets a lock that was granted while its OFF was on its way", () => {
+  const { conversation, script } = begin();
+  for (const line of ["ON a 500 n1", "OFF a n2"]) conversation.receive(line);
+  equal(script.asked.at(-1), "cancel 2 1");
+  script.grant(1, "a", 8);
+  script.tell({ type: "cancelled", request: 2, target: 1, was: "held" });
+  deepEqual(script.heard(), ["GIVE n1 8", "NO n2"]);
+  conversation.receive("REFRESH a 8 500 n3");
+  deepEqual(script.heard(), ["NO n3"]);
+});
+
+Deno.test("[T-8] TextConversation asks anew after an OFF that is not answered yet", () => {
+  const { conversation, script } = begin();
+  conversation.receive("ON a 500 n1");
+  script.grant(1, "a", 8);
+  for (const line of ["OFF a n2", "ON a 500 n3"]) conversation.receive(line);
+  equal(script.asked.at(-2), "release 2 1");
+  equal(script.asked.at(-1)?.slice(0, 9), "acquire 3");
+  script.tell({ type: "released", request: 2, lock: 1 });
+  script.grant(3, "a", 9);
+  deepEqual(script.heard(), ["GIVE n1 8", "NO n2", "GIVE n3 9"]);
+  conversation.receive("REFRESH a 9 500 n4");
+  equal(script.asked.at(-1), "renew 4 3 500");
+});
+
+Deno.test("[T-9] [T-15] TextConversation asks anew after an OFF of a wait, and keeps apart what comes of both", () => {
+  const { conversation, script } = begin();
+  for (const line of ["ON a 500 n1", "OFF a n2", "ON a 500 n3"]) conversation.receive(line);
+  script.tell({ type: "refused", request: 1, code: "CANCELLED", message: "" });
+  script.tell({ type: "cancelled", request: 2, target: 1, was: "waiting" });
+  conversation.receive("ON a 500 n4");
+  deepEqual(script.heard().map((line) => line.split(" ").slice(0, 3).join(" ")), [
+    "NO n1",
+    "NO n2",
+    "ERR n4 DEADLOCK",
+  ]);
+  script.grant(3, "a", 9);
+  deepEqual(script.heard(), ["GIVE n3 9"]);
+});
+
+Deno.test("[T-10] TextConversation says NO when the store knows better", () => {
+  const { conversation, script } = begin();
+  conversation.receive("ON a 500 n1");
+  script.grant(1, "a", 8);
+  conversation.receive("REFRESH a 8 500 n2");
+  script.tell({ type: "refused", request: 2, code: "NOT_HELD", message: "" });
+  deepEqual(script.heard(), ["GIVE n1 8", "NO n2"]);
+});
+
+Deno.test("[T-14] TextConversation says nothing of a lost lock, and forgets only that one", () => {
+  const { conversation, script } = begin();
+  conversation.receive("ON a 500 n1");
+  script.grant(1, "a", 8);
+  script.tell({ type: "lost", lock: 99, name: "a", token: 1, reason: "expired" });
+  conversation.receive("REFRESH a 8 500 n2");
+  equal(script.asked.at(-1), "renew 2 1 500");
+  script.tell({ type: "renewed", request: 2, lock: 1 });
+  script.tell({ type: "expiring", lock: 1, expiresInMs: 5 });
+  script.tell({ type: "lost", lock: 1, name: "a", token: 8, reason: "expired" });
+  conversation.receive("REFRESH a 8 500 n3");
+  deepEqual(script.heard(), ["GIVE n1 8", "GIVE n2 8", "NO n3"]);
+});
+
+Deno.test("[T-14] [L-10] an old client stays connected when a cluster that answers loses its lock", () => {
+  const [text, legacy] = [begin(), beginLegacy()];
+  text.conversation.receive("ON a 500 n1");
+  legacy.ask(COMMAND.acquire, "a");
+  for (const { script } of [text, legacy]) {
+    script.store.isShared = true;
+    script.grant(1, "a", 8);
+    equal(script.heard().length, 1);
+    script.tell({ type: "lost", lock: 1, name: "a", token: 8, reason: "store" });
+    deepEqual(script.heard(), []);
+  }
+});
+
+Deno.test("[T-13] TextConversation lets silence be while it owes an answer, or a lock is held", () => {
+  const { conversation, script } = begin();
+  conversation.receive("ON a 500 n1");
+  conversation.timeOut(50);
+  deepEqual(script.heard(), []);
+  script.grant(1, "a", 8);
+  conversation.timeOut(50);
+  script.tell({ type: "lost", lock: 1, name: "a", token: 8, reason: "expired" });
+  conversation.timeOut(50);
+  deepEqual(script.heard(), ["GIVE n1 8"]);
+  conversation.timeOut(50);
+  deepEqual(script.heard(), [
+    "ERR - TIMEOUT Cannot keep the connection: no command within 50 ms",
+    "close 1008",
+  ]);
+  conversation.ended();
+  equal(script.asked.at(-1), "end");
+});
+
+Deno.test("[T-16] TextConversation tells a peer that no session is opened any more, and closes", () => {
+  const { conversation, script } = begin();
+  script.full = true;
+  conversation.receive("TRY a 500 n1");
+  deepEqual(script.said, ["ERR n1 DRAINING Cannot open a session: the daemon leaves service", "close 1001"]);
+});
+
+/** A good line and what it says. */
+const COMMANDS: readonly [line: string, fields: Record<string, unknown>][] = [
+  ["HELLO 1 n", { verb: "HELLO" }],
+  ["ON a 100 n", { verb: "ON", lock: "a", timeoutMs: 100 }],
+  ["TRY a/b:c@d~e+f=g 31622400000 n", { verb: "TRY", lock: "a/b:c@d~e+f=g", timeoutMs: 31_622_400_000 }],
+  ["OFF a n", { verb: "OFF", lock: "a" }],
+  ["REFRESH a 9007199254740991 00100 n", { verb: "REFRESH", lock: "a", fence: 2 ** 53 - 1, timeoutMs: 100 }],
+  ["IS a n", { verb: "IS", lock: "a" }],
+  ["STATS n", { verb: "STATS" }],
+];
+
+Deno.test("[T-2] readTextLine reads every command", async (t) => {
+  for (const [line, fields] of COMMANDS) {
+    await t.step(line, () => {
+      deepEqual(readTextLine(line), {
+        nonce: "n",
+        accessKey: "",
+        lock: "",
+        timeoutMs: 0,
+        fence: 0,
+        ...fields,
+      });
+    });
+  }
+});
+
+Deno.test("[T-3] readTextLine refuses every command with a field too many or too few", () => {
+  for (const [line] of COMMANDS) {
+    const fields = line.split(" ");
+    for (
+      const wrong of [
+        `${line} x`,
+        `${line} `,
+        ` ${line}`,
+        line.replace(" ", "  "),
+        fields.slice(0, -1).join(" "),
+      ]
+    ) {
+      const fault = readTextLine(wrong);
+      ok("fault" in fault, wrong);
+      equal(fault.nonce, NO_NONCE, wrong);
+    }
+  }
+});
+
+Deno.test("[T-3] readTextLine answers whatever it is given in one line of printable words", () => {
+  const word = fc.oneof(
+    fc.constantFrom("ON", "TRY", "REFRESH", "STATS", "a", "100", "1", "", "\x7f", "\x9b2J", "\u2028"),
+    ANY_TEXT,
+  );
+  fc.assert(fc.property(fc.array(word, { maxLength: 6 }), (words) => {
+    const read = readTextLine(words.join(" "));
+    ok(/^[!-~]{1,64}$/.test(read.nonce));
+    if ("fault" in read) ok(/^Cannot [ -~…]+$/.test(read.message), read.message);
+  }));
+});
+
+function beginLegacy(): {
+  ask: (command: number, name: string) => void;
+  conversation: LegacyConversation;
+  script: ScriptedSessions;
+} {
+  const script = new ScriptedSessions();
+  const conversation = new LegacyConversation(
+    { sessions: script.sessions, access: OPEN_ACCESS },
+    script.wire,
+  );
+  const ask = (Command: number, LockName: string) => {
+    conversation.receive(JSON.stringify({ VersionMajor: 0, VersionMinor: 1, Command, LockName }));
+  };
+  return { ask, conversation, script };
+}
+
+/** Command, name, result and reason of answers. */
+function told(frames: readonly string[]): unknown[] {
+  return frames.map((frame) => {
+    const { Command, LockName, Result, Reason, IsLocked } = JSON.parse(frame);
+    return [Command, LockName, Result, Reason, IsLocked];
+  });
+}
+
+Deno.test("LegacyConversation maps the four commands", () => {
+  const { ask, script } = beginLegacy();
+  ask(COMMAND.acquire, "a");
+  script.grant(1, "a", 8);
+  ask(COMMAND.peek, "a");
+  ask(COMMAND.verify, "a");
+  ask(COMMAND.release, "a");
+  deepEqual(script.asked, [
+    'acquire 1 {"names":["a"],"mode":"EX","wait":0}',
+    "who 2 a",
+    "verify 3 1",
+    "release 4 1",
+  ]);
+});
+
+Deno.test("LegacyConversation matches late answers with their requests", () => {
+  const { ask, script } = beginLegacy();
+  ask(COMMAND.acquire, "a");
+  ask(COMMAND.acquire, "b");
+  script.tell({ type: "refused", request: 2, code: "BUSY", message: "", blockedBy: [] });
+  script.grant(1, "a", 8);
+  deepEqual(told(script.heard()), [
+    [2, "b", 1, "resource acquired by different process", true],
+    [2, "a", 2, "", true],
+  ]);
+});
+
+Deno.test("[L-8] LegacyConversation asks anew after a release that is not answered yet", () => {
+  const { ask, script } = beginLegacy();
+  ask(COMMAND.acquire, "a");
+  script.grant(1, "a", 8);
+  ask(COMMAND.release, "a");
+  ask(COMMAND.acquire, "a");
+  equal(script.asked.at(-1)?.slice(0, 9), "acquire 3");
+});
+
+Deno.test("[L-9] LegacyConversation reports a lock that verify found lost, and forgets it", () => {
+  const { ask, script } = beginLegacy();
+  ask(COMMAND.acquire, "a");
+  script.grant(1, "a", 8);
+  ask(COMMAND.verify, "a");
+  script.tell({ type: "lost", lock: 1, name: "a", token: 8, reason: "store" });
+  script.tell({ type: "refused", request: 2, code: "NOT_HELD", message: "" });
+  deepEqual(told(script.heard()).at(-1), [4, "a", 1, "lock not found", false]);
+  ask(COMMAND.acquire, "a");
+  equal(script.asked.at(-1)?.slice(0, 9), "acquire 3");
+});
+
+Deno.test("[L-11] LegacyConversation says what the store cannot do", () => {
+  const { ask, script } = beginLegacy();
+  ask(COMMAND.acquire, "a");
+  script.tell({ type: "refused", request: 1, code: "STORE_UNAVAILABLE", message: "Cannot lock a.lck: EIO" });
+  script.full = true;
+  deepEqual(told(script.heard()), [[2, "a", 4, "STORE_UNAVAILABLE: Cannot lock a.lck: EIO", false]]);
+});
+
+Deno.test("[L-11] LegacyConversation tells a peer that no session is opened any more, and closes", () => {
+  const { ask, script } = beginLegacy();
+  script.full = true;
+  ask(COMMAND.peek, "a");
+  const [answer = "", close] = script.heard();
+  deepEqual(told([answer]), [[
+    1,
+    "a",
+    4,
+    "DRAINING: Cannot open a session: the daemon leaves service",
+    false,
+  ]]);
+  equal(close, "close 1001");
+});
+
+Deno.test("[L-10] LegacyConversation ends its session with its connection", () => {
+  const { ask, conversation, script } = beginLegacy();
+  ask(COMMAND.peek, "a");
+  conversation.ended();
+  equal(script.asked.at(-1), "end");
+});
+
+/** Begins a conversation with the bench. `turns` gets the ids of what is sent, in a list for each turn. */
+function converse(bench: SessionBench) {
+  const turns: unknown[][] = [[]];
+  let last = "null";
+  const wire: Wire = {
+    transport: "tcp",
+    peer: "127.0.0.1",
+    get unsentBytes() {
+      return turns.at(-1)!.length;
+    },
+    send: (frame) => turns.at(-1)!.push(JSON.parse(last = frame).id ?? "push"),
+    async inTurns(work) {
+      await undefined;
+      do turns.push([]); while (work());
+    },
+    answer: (work) => Promise.resolve(work()),
+    close() {},
+    closeLater() {},
+  };
+  const options: Omit<NativeOptions, "administration"> = {
+    sessions: bench.sessions,
+    server: { name: "bench", version: "0" },
+    limits: { frameBytesMax: 1_000, locksPerSessionMax: 1, waitersPerSessionMax: 1 },
+    heartbeatMs: 0,
+  };
+  const conversation = new NativeConversation(options as NativeOptions, wire);
+  const ask = (request: object): HelloAnswer & PingAnswer => {
+    conversation.receive(JSON.stringify({ id: 1, ...request }));
+    return JSON.parse(last);
+  };
+  return { conversation, turns, ask };
+}
+
+/** A client of the bench: tells what it asks, and gives the last answer. */
+function talk(bench: SessionBench): (request: object) => HelloAnswer & PingAnswer {
+  return converse(bench).ask;
+}
+
+for (const isKicked of [false, true]) {
+  Deno.test(`[P-86] long grants that come at once are ${isKicked ? "not told after a kick" : "told in turns, and in order"}`, async () => {
+    using bench = new SessionBench();
+    const { conversation, turns, ask } = converse(bench);
+    const session = ask({ op: "hello", version: 1 }).session as SessionId;
+    const one = { name: "x", token: 1, value: { text: "v".repeat(1_024), valid: true } };
+    for (const request of [2, 3, 4]) {
+      conversation.hear({
+        type: "granted",
+        session,
+        request,
+        mode: "PR",
+        fenced: [one, ...Array(31).fill(one)],
+      });
+    }
+    conversation.hear({ type: "released", session, request: 5, lock: 2 });
+    if (isKicked) conversation.hangUp("kicked");
+    await conversation.backlog;
+    deepEqual(turns, isKicked ? [[1, 5, "push"], []] : [[1], [2], [3], [4], [5]]);
+    equal(conversation.backlog, undefined);
+  });
+}
+
+Deno.test("[P-86] pipelined acquires with long grants are answered in their own turn", () => {
+  using bench = new SessionBench();
+  const { turns, ask } = converse(bench);
+  ask({ op: "hello", version: 1 });
+  ask({ id: 2, op: "acquire", name: "x" });
+  ask({ id: 3, op: "set", lock: 2, value: "v".repeat(1_024) });
+  ask({ id: 4, op: "release", lock: 2 });
+  for (const id of [5, 6, 7]) {
+    match(JSON.stringify(ask({ id, op: "acquire", name: "x", mode: "PR" })), /v{1024}/);
+  }
+  deepEqual(turns, [[1, 2, 3, 4, 5, 6, 7]]);
+});
+
+for (const transport of TRANSPORTS) {
+  Deno.test(`[P-15] [P-59] long grants are told before the answer to a bye that follows them (${transport})`, async () => {
+    await using daemon = await startOnEtcd({});
+    await using peer = await connectRaw(daemon, transport);
+    const names = ["a", "b", "c"];
+    let id = 1;
+    for (const name of names) {
+      const { lock } = await peer.ask({ id: ++id, op: "acquire", name });
+      await peer.ask({ id: ++id, op: "set", lock, value: "v".repeat(1_024) });
+      await peer.ask({ id: ++id, op: "release", lock });
+    }
+    await peer.say({ id: 20, op: "acquire", names, wait: 0 });
+    await peer.say({ id: 21, op: "bye" });
+    equal((await peer.hear()).all[2].value.text.length, 1_024);
+    deepEqual([await peer.hear(), await peer.hear()], [{ id: 21, ok: true }, undefined]);
+  });
+}
+
+Deno.test("[P-18] NativeConversation tells in answers to hello and ping how long the store vouches for the session", () => {
+  using bench = new SessionBench();
+  let validForMs = 57_500;
+  bench.store.validForMs = () => validForMs;
+  const ask = talk(bench);
+  const { secret, session, validFor } = ask({ op: "hello", version: 1, grace: 1_000 });
+  equal(validFor, 57_500);
+  validForMs = 1_234.9;
+  equal(ask({ op: "ping" }).validFor, 1_234);
+  validForMs = -5;
+  equal(ask({ op: "ping" }).validFor, 0);
+  validForMs = 7;
+  equal(talk(bench)({ op: "hello", version: 1, resume: { session, secret } }).validFor, 7);
+});
+
+Deno.test("[P-15] NativeConversation resumes a session when the store has made sure that no other daemon has it", () => {
+  using bench = new SessionBench();
+  const store: Store = bench.store;
+  const { secret, session } = talk(bench)({ op: "hello", version: 1, grace: 1_000 });
+  const resume = { session, secret };
+  const ask = talk(bench);
+  let answer = (_fault?: Fault) => {};
+  store.resumed = (_session, _attempt, done) => answer = done;
+  equal(ask({ op: "hello", version: 1, resume }), null);
+  answer({ code: "STORE_UNAVAILABLE", message: "Cannot resume the session" });
+  const { id, error } = ask({ op: "ping", id: 2 }) as unknown as ErrorAnswer;
+  deepEqual([id, error.code], [2, "BAD_REQUEST"], "there is no session yet");
+  ask({ op: "hello", version: 1, resume, id: 3 });
+  equal(bench.sessions.counts.resumed, 0);
+  answer();
+  equal(ask({ op: "ping", id: 4 }).id, 4);
+  equal(bench.sessions.counts.resumed, 1);
+});
+
+Deno.test("[P-15] NativeConversation closes a connection that has resumed a session whose bye waited", () => {
+  using bench = new SessionBench();
+  const store: Store = bench.store;
+  const [first, second] = [talk(bench), talk(bench)];
+  const { secret, session } = first({ op: "hello", version: 1, grace: 1_000 });
+  let end = () => {};
+  store.deferEnd = (_session, given) => Boolean(end = given);
+  first({ op: "bye", id: 2 });
+  equal(second({ op: "hello", version: 1, resume: { session, secret }, id: 3 }).id, 3);
+  end();
+  match(JSON.stringify(second({ op: "ping", id: 4 })), /"push":"closing".*ended by a bye/);
+});
+
+Deno.test("[P-15] a bye that waited does not end a session that has been at another daemon since", async () => {
+  const etcd = new FakeEtcd();
+  const bye = Promise.withResolvers<() => void>();
+  class Store extends EtcdStore {
+    override deferEnd(_session: string, end: () => void): boolean {
+      bye.resolve(end);
+      return true;
+    }
+  }
+  await using one = await startOnEtcd({ etcd, run: "one", Store });
+  await using two = await startOnEtcd({ etcd, run: "two" });
+  await using first = await connectRaw(one, "tcp", { hello: false });
+  const { session, secret } = await first.ask({ id: 1, op: "hello", version: 1, grace: 60_000 });
+  await first.ask({ id: 2, op: "acquire", name: "x" });
+  await first.say({ id: 3, op: "bye" });
+  const end = await bye.promise;
+  const resume = { id: 4, op: "hello", version: 1, resume: { session, secret } };
+  await using second = await connectRaw(two, "tcp", { hello: false });
+  equal((await second.ask(resume)).resumed, true);
+  await using third = await connectRaw(one, "tcp", { hello: false });
+  equal((await third.ask({ ...resume, id: 5 })).locks.length, 1);
+  end();
+  equal((await within("the answer", third.ask({ id: 6, op: "verify", lock: 2 }))).ok, true);
+});
+
+Deno.test("[P-18] NativeConversation says nothing of it on a store that always vouches", () => {
+  using bench = new SessionBench();
+  const ask = talk(bench);
+  equal("validFor" in ask({ op: "hello", version: 1 }), false);
+  equal("validFor" in ask({ op: "ping" }), false);
+});

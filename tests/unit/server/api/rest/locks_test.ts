@@ -1,0 +1,471 @@
+// HTTP locks in the moments that a request over a socket cannot be made to hit, their keys and their
+// repetitions. The clock is a number, clients are abort signals.
+import { deepEqual, equal, fail, match, notEqual, rejects, throws } from "node:assert/strict";
+import { inspect } from "node:util";
+import { AssertionError } from "../../../../../server/runtime/assert.ts";
+import {
+  type Asker,
+  askOnce,
+  type HttpLock,
+  HttpLocks,
+  type HttpSessionParts,
+  isSameText,
+  LockKeys,
+  REMEMBERED_MS,
+  Replays,
+} from "../../../../../server/api/rest/locks.ts";
+import { Refusal } from "../../../../../server/api/rest/problem.ts";
+import type { RestAcquire } from "../../../../../server/api/rest/request.ts";
+import { OPEN_ACCESS } from "../../../../../server/session/access.ts";
+import { eventually, within } from "../../../../support/eventually.ts";
+import { PartialAccess } from "../../../../support/partial_access.ts";
+import { Ear, SessionBench } from "../../../../support/session_bench.ts";
+
+class LockBench extends SessionBench {
+  /** The commands that wait for their turn, each with its share; undefined: none has to. */
+  lines: { readonly share: string | undefined; readonly work: () => void }[] | undefined;
+  readonly parts: HttpSessionParts = {
+    sessions: this.sessions,
+    turn: (work) => work(),
+    serve: ({ conversation }, work) => {
+      if (!this.lines) return void work();
+      const { promise, resolve } = Promise.withResolvers<void>();
+      this.lines.push({ share: conversation.account, work: () => resolve(work()) });
+      return promise;
+    },
+  };
+  readonly locks = new HttpLocks({
+    ...this.parts,
+    keySecret: new Uint8Array(32),
+    limits: { httpLocksMax: 100, idempotencyKeysMax: 10 },
+  });
+
+  /** Asks for `x` in EX as one client that is there until it leaves. */
+  ask(
+    { ttl = 30_000, wait = 60_000, atLeast, ...asker }: Partial<Asker> & {
+      ttl?: number;
+      wait?: number;
+      atLeast?: number;
+    } = {},
+  ): { readonly lock: Promise<HttpLock>; leave(): void } {
+    const client = new AbortController();
+    const asked: RestAcquire = {
+      command: { id: 1, op: "acquire", names: ["x"], mode: "EX", wait, ttl, atLeast },
+    };
+    const lock = this.locks.acquire(asked, {
+      caller: OPEN_ACCESS,
+      profile: undefined,
+      signal: client.signal,
+      ...asker,
+    });
+    lock.catch(() => {});
+    return { lock, leave: () => client.abort() };
+  }
+
+  /** Nothing is held, waited for or open; HTTP knows of nothing. */
+  async checkEmpty(): Promise<void> {
+    // Sessions end in a microtask after their last lock.
+    await Promise.resolve();
+    await Promise.resolve();
+    this.check();
+    const { lockCount, waiterCount } = this.store;
+    deepEqual([this.locks.size, this.sessions.size, lockCount, waiterCount], [0, 0, 0, 0]);
+  }
+}
+
+function refusedAs(code: string): (error: unknown) => boolean {
+  return (error) => error instanceof Refusal && error.error.code === code;
+}
+
+Deno.test("[H-7] acquire gives back a lock whose client left in the very moment of its grant", async () => {
+  using bench = new LockBench();
+  const holder = bench.open(new Ear());
+  bench.acquire(holder, 1);
+  const { lock, leave } = bench.ask();
+  // Within one turn of the event loop: the grant, and then the news that the client had left.
+  holder.do({ id: 2, op: "release", lock: 1 });
+  equal(bench.store.lockCount, 1);
+  leave();
+  await rejects(lock, refusedAs("NOT_HELD"));
+  holder.end();
+  await bench.checkEmpty();
+});
+
+Deno.test("[H-7] acquire hears of a client that left while the grant was on its way to be told", async () => {
+  using bench = new LockBench();
+  const holder = bench.open(new Ear());
+  bench.acquire(holder, 1);
+  const { lock, leave } = bench.ask();
+  holder.do({ id: 2, op: "release", lock: 1 });
+  queueMicrotask(() => queueMicrotask(leave));
+  await rejects(lock, refusedAs("NOT_HELD"));
+  holder.end();
+  await bench.checkEmpty();
+});
+
+Deno.test("[H-7] acquire of a client that has left already takes nothing", async () => {
+  using bench = new LockBench();
+  const left = AbortSignal.abort();
+  const { lock } = bench.ask({ signal: left });
+  await rejects(lock, Refusal);
+  await bench.checkEmpty();
+});
+
+/** Lets the store answer no search in its journals by itself, as while a file server is away. */
+function holdSearches({ store }: LockBench) {
+  const searches: { readonly isWanted: (() => boolean) | undefined; findNothing(): void }[] = [];
+  Object.defineProperty(store, "savesSessions", { value: true });
+  store.adoptSession = (_id, { isWanted }, done) => {
+    searches.push({ isWanted, findNothing: () => done(undefined) });
+  };
+  return searches;
+}
+
+Deno.test("[I-17] [I-11] a request does not wait for the journals beyond its time, nor when its client has left", async () => {
+  using bench = new LockBench();
+  const searches = holdSearches(bench);
+  const [caller, client] = [OPEN_ACCESS, new AbortController()];
+  const leaving = bench.locks.foundBy({ caller, signal: client.signal, waitMs: 60_000 }, "job");
+  const trying = bench.locks.foundBy({ caller, waitMs: 0 }, "job");
+  await rejects(within("the refusal", trying), refusedAs("STORE_UNAVAILABLE"));
+  deepEqual(searches.map(({ isWanted }) => isWanted?.()), [true]);
+  client.abort();
+  await rejects(within("the end", leaving), refusedAs("STORE_UNAVAILABLE"));
+  equal(searches[0]?.isWanted?.(), false);
+  // One that was dropped has not looked: the next request has a search of its own.
+  searches[0]?.findNothing();
+  const next = bench.locks.foundBy({ caller }, "job");
+  equal(searches.length, 2);
+  searches[1]?.findNothing();
+  equal(await next, undefined);
+  await bench.checkEmpty();
+});
+
+Deno.test("[I-17] the time of a search in the journals is part of the wait", async () => {
+  using bench = new LockBench();
+  bench.acquire(bench.open(new Ear()), 1);
+  const { lock } = bench.ask({ wait: 5_000, waitedMs: 4_000 });
+  bench.pass(1_000);
+  await rejects(within("the refusal", lock), refusedAs("TIMEOUT"));
+});
+
+Deno.test("[H-7] unsent gives back a lock that its client was not told of", async () => {
+  using bench = new LockBench();
+  bench.locks.unsent(await bench.ask().lock);
+  await bench.checkEmpty();
+});
+
+Deno.test("[H-9] unsent keeps a lock that its client can ask for again", async () => {
+  using bench = new LockBench();
+  const lock = await bench.ask({ idempotencyKey: "k" }).lock;
+  bench.locks.unsent(lock);
+  equal(await bench.ask({ idempotencyKey: "k" }).lock, lock);
+  await bench.locks.release(lock);
+  await bench.checkEmpty();
+});
+
+for (const atLeast of [undefined, 10_000]) {
+  const outcome = atLeast ? "is kept if its name would stay taken" : "leaves nothing";
+  Deno.test(`[H-7] [H-9] a grant to a client that has just left ${outcome}, and can be asked for again`, async () => {
+    using bench = new LockBench();
+    const holder = bench.open(new Ear());
+    bench.acquire(holder, 1);
+    const asked = { idempotencyKey: "k", ...(atLeast && { atLeast }) };
+    const { lock, leave } = bench.ask(asked);
+    holder.do({ id: 2, op: "release", lock: 1 });
+    queueMicrotask(() => queueMicrotask(leave));
+    await Promise.allSettled([lock]);
+    equal(bench.locks.size, atLeast ? 1 : 0);
+    const again = await within("the repetition", bench.ask(asked).lock);
+    // Once it was answered, its client may work under it.
+    await Promise.allSettled([bench.ask({ ...asked, signal: AbortSignal.abort() }).lock]);
+    equal(await bench.ask(asked).lock, again);
+  });
+}
+
+Deno.test("[H-9] [H-52] a request that is repeated from another host, its labels in another order, finds its lock", async () => {
+  using bench = new LockBench();
+  const { signal } = new AbortController();
+  const command = { id: 1, op: "acquire", names: ["x"], mode: "EX", wait: 0, ttl: 1_000 } as const;
+  const ask = (host: string, labels: Record<string, string>) =>
+    bench.locks.acquire(
+      { command: { ...command, labels }, client: { host } },
+      { caller: OPEN_ACCESS, profile: undefined, signal, idempotencyKey: "k" },
+    );
+  equal(await ask("192.0.2.1", { a: "1", b: "2" }), await ask("192.0.2.2", { b: "2", a: "1" }));
+  await rejects(ask("192.0.2.1", { a: "2", b: "1" }), refusedAs("BAD_REQUEST"));
+});
+
+Deno.test("[H-9] a repetition gets no lock whose release is not answered yet", async () => {
+  using bench = new LockBench();
+  const lock = await bench.ask({ idempotencyKey: "k" }).lock;
+  bench.lines = [];
+  const released = bench.locks.release(lock);
+  await rejects(bench.ask({ idempotencyKey: "k" }).lock, refusedAs("NOT_HELD"));
+  for (const { work } of bench.lines.splice(0)) work();
+  await released;
+  await bench.checkEmpty();
+});
+
+Deno.test("[H-9] a wait goes on while one of its clients is there", async () => {
+  using bench = new LockBench();
+  const holder = bench.open(new Ear());
+  bench.acquire(holder, 1);
+  const asks = ["one", "two", "three"].map(() => bench.ask({ idempotencyKey: "k" }));
+  asks[0]?.leave();
+  asks[2]?.leave();
+  // Else any number of them would stay in memory.
+  await rejects(within("the end of a request that has left", asks[0]!.lock), refusedAs("CANCELLED"));
+  equal(bench.store.waiterCount, 1);
+  holder.do({ id: 2, op: "release", lock: 1 });
+  const lock = await asks[1]?.lock;
+  equal(bench.locks.size, 1);
+  if (lock) await bench.locks.release(lock);
+  holder.end();
+  await bench.checkEmpty();
+});
+
+Deno.test("[H-9] a wait that is given up and asked for again at once is one wait for all repetitions", async () => {
+  using bench = new LockBench();
+  const holder = bench.open(new Ear());
+  bench.acquire(holder, 1);
+  const given = bench.ask({ idempotencyKey: "k" });
+  given.leave();
+  // Before the end of the first wait is reported.
+  const again = bench.ask({ idempotencyKey: "k" });
+  await rejects(given.lock, refusedAs("CANCELLED"));
+  const third = bench.ask({ idempotencyKey: "k" });
+  equal(bench.store.waiterCount, 1);
+  holder.end();
+  const lock = await again.lock;
+  equal(await third.lock, lock);
+  await bench.locks.release(lock);
+  await bench.checkEmpty();
+});
+
+Deno.test("[H-9] a key is for one caller: another one gets a lock of its own, or none", async () => {
+  using bench = new LockBench();
+  const lock = await bench.ask({ idempotencyKey: "k" }).lock;
+  const other = bench.ask({
+    idempotencyKey: "k",
+    caller: new PartialAccess("other", "acquire:*"),
+    wait: 0,
+  });
+  await rejects(other.lock, refusedAs("BUSY"));
+  await bench.locks.release(lock);
+});
+
+Deno.test("[H-9] a key is forgotten some time after its lock has ended, and not before", async () => {
+  using bench = new LockBench();
+  const lock = await bench.ask({ idempotencyKey: "k", ttl: 1_000 }).lock;
+  bench.pass(1_000);
+  equal(bench.locks.size, 0);
+  await Promise.resolve();
+  bench.pass(REMEMBERED_MS - 1);
+  await rejects(bench.ask({ idempotencyKey: "k", ttl: 1_000 }).lock, refusedAs("NOT_HELD"));
+  bench.pass(1);
+  const later = await bench.ask({ idempotencyKey: "k", ttl: 1_000 }).lock;
+  equal(later.id === lock.id, false);
+  await bench.locks.release(later);
+  await bench.checkEmpty();
+});
+
+Deno.test("[H-6] a lock whose time is over takes its session with it, and calls whoever cares", async () => {
+  using bench = new LockBench();
+  let ended = 0;
+  const lock = await bench.ask({ ttl: 1_000, onEnd: () => ended++ }).lock;
+  const key = bench.locks.keyOf(lock);
+  equal(await bench.locks.find(lock.id, { key, caller: OPEN_ACCESS }), lock);
+  bench.pass(999);
+  equal(await bench.locks.find(lock.id, { key, caller: OPEN_ACCESS }), lock);
+  bench.pass(1);
+  equal(ended, 1);
+  await rejects(
+    () => bench.locks.find(lock.id, { key, caller: OPEN_ACCESS }),
+    refusedAs("NOT_HELD"),
+  );
+  await bench.checkEmpty();
+});
+
+Deno.test("[H-6] a request whose lock is released before it is carried out is answered by NOT_HELD", async () => {
+  using bench = new LockBench();
+  const lock = await bench.ask().lock;
+  await bench.locks.release(lock);
+  await bench.checkEmpty();
+  throws(() => lock.session.ask("renewed", { op: "renew", lock: lock.request }), refusedAs("NOT_HELD"));
+});
+
+Deno.test("[H-8] find tells a wrong key, a missing one and a lock that is not there apart", async () => {
+  using bench = new LockBench();
+  const lock = await bench.ask().lock;
+  const find = (id: string, key: string | null = null) => bench.locks.find(id, { key, caller: OPEN_ACCESS });
+  await rejects(find(lock.id), refusedAs("BAD_REQUEST"));
+  await rejects(find(lock.id, "x"), refusedAs("DENIED"));
+  await rejects(find("other.1", bench.locks.keyOf(lock)), refusedAs("NOT_HELD"));
+  await rejects(find(`${lock.session.id}.2`, bench.locks.keyOf(lock)), refusedAs("NOT_HELD"));
+});
+
+Deno.test("[H-8] find does not give a lock that is waited for", async () => {
+  using bench = new LockBench();
+  const holder = bench.open(new Ear());
+  bench.acquire(holder, 1);
+  const { lock, leave } = bench.ask();
+  const [session] = [...bench.sessions.all()].filter(({ id }) => id !== holder.id);
+  const id = `${session?.id}.1`;
+  const key = new LockKeys(new Uint8Array(32)).keyOf(session?.id ?? "");
+  await rejects(
+    () => bench.locks.find(id, { key, caller: OPEN_ACCESS }),
+    refusedAs("NOT_HELD"),
+  );
+  leave();
+  await rejects(lock, Refusal);
+});
+
+Deno.test("[H-15] acquire says DRAINING when the daemon ends the session of a lock just granted", async () => {
+  using bench = new LockBench();
+  const holder = bench.open(new Ear());
+  bench.acquire(holder, 1);
+  const { lock } = bench.ask();
+  holder.end();
+  bench.sessions.hangUp("all");
+  await rejects(lock, refusedAs("DRAINING"));
+  await bench.checkEmpty();
+});
+
+Deno.test("[H-15] a lock that outlives its daemon is released to the last, and waits for it get nothing", async () => {
+  using bench = new LockBench();
+  Object.defineProperty(bench.store, "savesSessions", { value: true });
+  const lock = await bench.ask().lock;
+  const { lock: wait } = bench.ask();
+  bench.sessions.hangUp("connected");
+  await rejects(wait, refusedAs("DRAINING"));
+  const key = bench.locks.keyOf(lock);
+  await bench.locks.release(await bench.locks.find(lock.id, { key, caller: OPEN_ACCESS }));
+  await bench.checkEmpty();
+});
+
+Deno.test("[H-6] [P-18] expiresInMs is what is left of a lock's time, and no more than the store vouches for", async () => {
+  using bench = new LockBench();
+  const lock = await bench.ask({ ttl: 30_000 }).lock;
+  const { expires } = await lock.granted;
+  bench.nowMs += 1_000.5;
+  equal(bench.locks.expiresInMs(lock, expires), 28_999);
+  bench.store.validForMs = () => 12_345.6;
+  equal(bench.locks.expiresInMs(lock, expires), 12_345);
+  bench.store.validForMs = () => -1;
+  equal(bench.locks.expiresInMs(lock, expires), 0);
+});
+
+const SECRET = new Uint8Array(32).fill(7);
+
+Deno.test("[H-8] LockKeys gives each session a key of its own, always the same", () => {
+  const keys = new LockKeys(SECRET);
+  match(keys.keyOf("s1"), /^[A-Za-z0-9_-]{32}$/);
+  equal(keys.keyOf("s1"), new LockKeys(SECRET.slice()).keyOf("s1"));
+  notEqual(keys.keyOf("s1"), keys.keyOf("s2"));
+  notEqual(keys.keyOf("s1"), new LockKeys(new Uint8Array(32)).keyOf("s1"));
+});
+
+Deno.test("[H-8] LockKeys takes a key for its own session alone", () => {
+  const keys = new LockKeys(SECRET);
+  const key = keys.keyOf("s1");
+  equal(keys.fits("s1", key), true);
+  for (const wrong of ["", key.slice(1), `${key} `, key.toUpperCase(), keys.keyOf("s2")]) {
+    equal(keys.fits("s1", wrong), false, wrong);
+  }
+  equal(keys.fits("s2", key), false);
+  equal(isSameText("ä", "ä"), true);
+});
+
+Deno.test("[H-8] LockKeys shows no secret to a log", () => {
+  equal(/7, 7|BwcH/.test(inspect(new LockKeys(SECRET), { showHidden: true, depth: 9 })), false);
+  equal(JSON.stringify(new LockKeys(SECRET)), "{}");
+});
+
+Deno.test("[H-9] Replays finds what lives, and what has ended for a while", () => {
+  const replays = new Replays<string>({ endedMax: 10 });
+  equal(replays.find("k", 0), undefined);
+  replays.begin("k", "asked", "lock");
+  deepEqual(replays.find("k", 0), { asked: "asked", living: "lock" });
+  deepEqual(replays.find("k", 10 * REMEMBERED_MS), { asked: "asked", living: "lock" });
+  replays.end("k", { account: "a", now: 100 });
+  deepEqual(replays.find("k", 99 + REMEMBERED_MS), { asked: "asked", living: undefined });
+  equal(replays.find("k", 100 + REMEMBERED_MS), undefined);
+  equal(replays.size, 0);
+});
+
+Deno.test("[H-9] Replays forgets what was refused at once", () => {
+  const replays = new Replays<string>({ endedMax: 10 });
+  replays.begin("k", "asked", "lock");
+  replays.forget("k");
+  replays.end("k", { account: "a", now: 0 });
+  equal(replays.find("k", 0), undefined);
+  replays.begin("k", "asked", "another");
+  throws(() => replays.begin("k", "asked", "third"), AssertionError);
+});
+
+Deno.test("[H-9] Replays keeps so many that have ended, the youngest, and all that live", () => {
+  for (const endedMax of [0, 1, 3]) {
+    const replays = new Replays<number>({ endedMax });
+    for (let key = 0; key < 10; key++) replays.begin(`${key}`, "asked", key);
+    for (let key = 0; key < 5; key++) replays.end(`${key}`, { account: "a", now: key });
+    const known = Array.from({ length: 10 }, (_, key) => key).filter((key) => replays.find(`${key}`, 5));
+    deepEqual(known, [...[0, 1, 2, 3, 4].slice(5 - endedMax), 5, 6, 7, 8, 9]);
+    equal(replays.size, endedMax + 5);
+  }
+});
+
+Deno.test("[H-9] [I-11] Replays keeps the key of one client, however many another one uses", () => {
+  const replays = new Replays<string>({ endedMax: 10 });
+  const end = (key: string, account: string) => {
+    replays.begin(key, "asked", "lock");
+    replays.end(key, { account, now: 0 });
+  };
+  end("polite", "ana");
+  for (let key = 0; key < 100; key++) end(`${key}`, "eve");
+  equal(replays.size, 10);
+  deepEqual(["polite", "90", "91", "99"].filter((key) => replays.find(key, 0)), ["polite", "91", "99"]);
+});
+
+Deno.test("[P-86] what keeps a lock or ends its work has a share of its own, and a cancel that of what it ends", async () => {
+  using bench = new LockBench();
+  const { session, request: lock } = await bench.ask().lock;
+  bench.lines = [];
+  session.ask("converted", { op: "convert", lock, mode: "PR" });
+  session.goOnAs({ ...OPEN_ACCESS, subject: OPEN_ACCESS.subject, account: "another address" });
+  session.cancel(session.lastRequest);
+  session.ask("renewed", { op: "renew", lock });
+  session.ask("value-set", { op: "set", lock, done: true });
+  session.ask("released", { op: "release", lock });
+  const shares = bench.lines.map(({ share }) => share);
+  deepEqual(shares.map((share) => shares.indexOf(share)), [0, 0, 2, 2, 2]);
+});
+
+Deno.test("[P-86] a wait is answered in its client's turn, and without a look at the session's other locks", async () => {
+  using bench = new LockBench();
+  const first = await bench.ask().lock;
+  let second: HttpLock | undefined;
+  const waited = bench.ask().lock.then((lock) => second = lock);
+  await bench.locks.release(first);
+  bench.lines = [];
+  await eventually("it waits for its turn", () => bench.lines?.length === 1);
+  equal(second, undefined);
+  bench.lines[0]!.work();
+  const { session, request } = await waited;
+  bench.store.holdingsOf = () => fail("all locks of the session were listed");
+  equal(session.holding(request)?.mode, "EX");
+});
+
+Deno.test("[P-86] a read whose client has left before its turn is not carried out", async () => {
+  using bench = new LockBench();
+  bench.lines = [];
+  const client = new AbortController();
+  let reads = 0;
+  const asker = { caller: OPEN_ACCESS, profile: undefined, signal: client.signal };
+  const asked = askOnce(bench.parts, asker, "described", { op: "who", name: "x" }, () => reads++);
+  client.abort();
+  for (const { work } of bench.lines) work();
+  await rejects(asked, Refusal);
+  equal(reads, 0);
+  await bench.checkEmpty();
+});

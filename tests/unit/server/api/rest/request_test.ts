@@ -1,0 +1,212 @@
+// Which web pages may ask, and what they see of the answers.
+import { deepEqual, equal, match } from "node:assert/strict";
+import { PageGuard } from "../../../../../server/api/rest/request.ts";
+import { startDaemon, temporaryDirectory } from "../../../../support/daemon.ts";
+import { RestPeer } from "../../../../support/rest_peer.ts";
+
+const APP = "https://app.example";
+
+/**
+ * What a browser, or a program, sends: host and other headers; and whether it is answered by a daemon that
+ * lets strangers in, and by one that does not.
+ */
+const REQUESTS: readonly (readonly [
+  what: string,
+  headers: Readonly<Record<string, string>>,
+  open: boolean,
+  guarded: boolean,
+])[] = [
+  ["a program", { host: "127.0.0.1:13124" }, true, true],
+  ["a program, by name", { host: "localhost:13124" }, true, true],
+  ["a program, by IPv6", { host: "[::1]:13124" }, true, true],
+  ["a program, by the host that was configured", { host: "Locks.Internal:13124" }, true, true],
+  ["a program that says no more than the address", { host: "127.0.0.1" }, true, true],
+  ["our own page", { host: "localhost:13124", origin: "http://localhost:13124" }, true, true],
+  ["our own page through a proxy with TLS", { host: "app.example", origin: APP }, true, true],
+  ["an allowed page", { host: "127.0.0.1:13124", origin: APP }, true, true],
+  ["an allowed page on another port", { host: "127.0.0.1:13124", origin: `${APP}:8443` }, false, false],
+  ["an allowed page without TLS", { host: "127.0.0.1:13124", origin: "http://app.example" }, false, false],
+  [
+    "a page whose name begins like an allowed one",
+    { host: "127.0.0.1:13124", origin: `${APP}.evil.example` },
+    false,
+    false,
+  ],
+  ["a random page", { host: "127.0.0.1:13124", origin: "https://evil.example" }, false, false],
+  [
+    "a random page of this machine",
+    { host: "127.0.0.1:13124", origin: "http://localhost:3000" },
+    false,
+    false,
+  ],
+  [
+    "our page by another name of this machine",
+    { host: "127.0.0.1:13124", origin: "http://localhost:13124" },
+    false,
+    false,
+  ],
+  ["a page without an origin of its own", { host: "127.0.0.1:13124", origin: "null" }, false, false],
+  [
+    "a page whose name points at us",
+    { host: "evil.example:13124", origin: "http://evil.example:13124" },
+    false,
+    true,
+  ],
+  ["a fetch of a page whose name points at us", { host: "evil.example:13124" }, false, true],
+  ["a name that only looks like an address", { host: "127.0.0.1.evil.example" }, false, true],
+  ["a name that ends like localhost", { host: "evillocalhost:13124" }, false, true],
+  ["a name below localhost", { host: "locks.localhost:13124" }, true, true],
+  ["no name at all", { host: "" }, false, true],
+  [
+    "an image of another site",
+    { host: "127.0.0.1:1", "sec-fetch-site": "cross-site", "sec-fetch-mode": "no-cors" },
+    false,
+    false,
+  ],
+  [
+    "a script of a neighbour",
+    { host: "localhost:1", "sec-fetch-site": "same-site", "sec-fetch-mode": "no-cors" },
+    false,
+    false,
+  ],
+  [
+    "a link that was followed",
+    { host: "localhost:1", "sec-fetch-site": "cross-site", "sec-fetch-mode": "navigate" },
+    true,
+    true,
+  ],
+  [
+    "an image of our own page",
+    { host: "localhost:1", "sec-fetch-site": "same-origin", "sec-fetch-mode": "no-cors" },
+    true,
+    true,
+  ],
+  [
+    "an address typed by hand",
+    { host: "localhost:1", "sec-fetch-site": "none", "sec-fetch-mode": "navigate" },
+    true,
+    true,
+  ],
+];
+
+for (const [what, headers, open, guarded] of REQUESTS) {
+  Deno.test(`[P-85] PageGuard ${open ? "answers" : "refuses"} ${what}${open === guarded ? "" : ", unless all need an access key"}`, () => {
+    for (const [admitsStrangers, answered] of [[true, open], [false, guarded]] as const) {
+      const guard = new PageGuard({
+        origins: [APP],
+        host: "locks.internal",
+        isLoopback: true,
+        admitsStrangers: () => admitsStrangers,
+      });
+      const refusal = guard.refusal(new Headers(headers));
+      equal(refusal === undefined, answered, refusal?.message);
+      if (refusal) equal(refusal.code, "DENIED");
+    }
+  });
+}
+
+Deno.test("[P-85] PageGuard answers a program that names no host, and shows what it refuses in one line", () => {
+  const guard = new PageGuard({
+    origins: [],
+    host: "localhost",
+    isLoopback: true,
+    admitsStrangers: () => true,
+  });
+  equal(guard.refusal(new Headers()), undefined);
+  const refusal = guard.refusal(new Headers({ host: `${"a".repeat(60)}.${"b".repeat(60)}.example` }));
+  match(refusal?.message ?? "", /^Cannot answer a request to "a{60}\.b{39}": want/);
+});
+
+Deno.test("PageGuard lets an origin of no page of its own in only when it is told so", () => {
+  const guard = new PageGuard({
+    origins: ["null"],
+    host: "localhost",
+    isLoopback: true,
+    admitsStrangers: () => false,
+  });
+  equal(guard.refusal(new Headers({ host: "x", origin: "null" })), undefined);
+});
+
+Deno.test("[P-85] PageGuard takes every host beyond loopback, and pages of other origins nowhere", () => {
+  const guard = new PageGuard({
+    origins: [],
+    host: "0.0.0.0",
+    isLoopback: false,
+    admitsStrangers: () => true,
+  });
+  const ask = (headers: Record<string, string>) => guard.refusal(new Headers(headers));
+  equal(ask({ host: "distrilock:13124" }), undefined);
+  equal(ask({ host: "distrilock:13124", origin: "https://evil.example" })?.code, "DENIED");
+});
+
+/** Asks a daemon that allows the pages of {@link APP}. */
+async function withPages(work: (peer: RestPeer, own: string) => Promise<void>): Promise<void> {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path, ["--allow-origin", APP, "--api-key", "k3y"]);
+  await work(new RestPeer(daemon), `http://127.0.0.1:${daemon.httpPort}`);
+}
+
+Deno.test("[H-4] pages of allowed origins see every answer, refusals and other dialects too", () =>
+  withPages(async (peer) => {
+    const lines: readonly [line: string, status: number][] = [
+      ["GET /v1/status", 200],
+      ["POST /v1/locks", 400],
+      ["GET /v1/locks/s.1", 400],
+      ["GET /v1/nothing", 404],
+      ["PATCH /v1/locks", 405],
+      ["GET /getLock/a", 400],
+      ["GET /status?auth=x", 401],
+    ];
+    for (const [line, status] of lines) {
+      const answer = await peer.ask(line, { headers: { origin: APP } });
+      equal(answer.status, status, line);
+      deepEqual([...answer.headers].filter(([name]) => /^(access-control|vary)/.test(name)), [
+        ["access-control-allow-origin", APP],
+        ["access-control-expose-headers", "location, retry-after, allow"],
+        ["vary", "Origin"],
+      ], line);
+    }
+  }));
+
+Deno.test("[H-4] a preflight of an allowed origin is answered, whatever it asks for", () =>
+  withPages(async (peer) => {
+    const answer = await peer.ask("OPTIONS /v1/locks", {
+      headers: { origin: APP, "access-control-request-method": "POST" },
+    });
+    equal(answer.status, 204);
+    equal(answer.headers.get("access-control-allow-origin"), APP);
+    equal(answer.headers.get("access-control-allow-methods"), "GET, HEAD, POST, PUT, DELETE");
+    const names = ["distrilock-key", "idempotency-key", "authorization", "content-type", "last-event-id"];
+    for (const name of names) {
+      equal(answer.headers.get("access-control-allow-headers")?.includes(name), true, name);
+    }
+    const plain = await peer.ask("OPTIONS /v1/locks", { headers: { origin: APP } });
+    deepEqual([plain.status, plain.headers.get("allow")], [204, "POST, OPTIONS"]);
+  }));
+
+Deno.test("[H-4] what only looks like an allowed origin is refused", () =>
+  withPages(async (peer, own) => {
+    const origins = [
+      `${APP}.evil`,
+      "http://app.example",
+      `${APP}:444`,
+      "null",
+      "https://APP.example",
+      `${own}.evil`,
+    ];
+    for (const origin of origins) {
+      for (const line of ["GET /v1/status", "OPTIONS /v1/locks"]) {
+        const headers = { origin, "access-control-request-method": "POST" };
+        const answer = await peer.ask(line, { headers });
+        deepEqual([answer.status, answer.headers.get("access-control-allow-origin")], [403, null], origin);
+      }
+    }
+  }));
+
+Deno.test("[H-4] a program, and a page of the daemon itself, need no allowed origin", () =>
+  withPages(async (peer, own) => {
+    for (const headers of [{}, { origin: own }]) {
+      const answer = await peer.ask("GET /v1/status", { headers });
+      deepEqual([answer.status, answer.headers.get("access-control-allow-origin")], [200, null]);
+    }
+  }));

@@ -1,0 +1,219 @@
+/**
+ * The heap of deadlines against a sorted list.
+ *
+ * @module
+ */
+import { deepEqual, equal, ok, throws } from "node:assert/strict";
+import { AssertionError } from "../../../../server/runtime/assert.ts";
+import { Deadlines, Heap, type Timed, Timers } from "../../../../server/runtime/deadlines.ts";
+import fc from "fast-check";
+
+interface Entry extends Timed {
+  readonly id: number;
+}
+
+let ids = 0;
+const entry = (dueMs: number): Entry => ({ dueMs, heapIndex: -1, id: ++ids });
+
+/** All that is due at `now`, in the order in which it is given out. */
+function takeAll(deadlines: Heap<Entry>, now: number): Entry[] {
+  const taken: Entry[] = [];
+  for (let next = deadlines.takeDue(now); next; next = deadlines.takeDue(now)) taken.push(next);
+  return taken;
+}
+
+Deno.test("Heap without entries has nothing due, ever", () => {
+  const deadlines = new Heap<Entry>();
+  equal(deadlines.size, 0);
+  equal(deadlines.nextMs(), Infinity);
+  equal(deadlines.takeDue(Infinity), undefined);
+});
+
+Deno.test("Heap.takeDue gives an entry at its very time and not before", () => {
+  const deadlines = new Heap<Entry>();
+  const only = entry(100.5);
+  deadlines.add(only);
+  equal(deadlines.nextMs(), 100.5);
+  equal(deadlines.takeDue(100.4), undefined);
+  equal(deadlines.takeDue(100.5), only);
+  equal(only.heapIndex, -1);
+  equal(deadlines.size, 0);
+});
+
+Deno.test("Heap.takeDue gives entries by time, whatever order they were added in", () => {
+  fc.assert(
+    fc.property(fc.array(fc.integer({ min: 0, max: 50 })), fc.integer({ min: 0, max: 50 }), (times, now) => {
+      const deadlines = new Heap<Entry>();
+      for (const time of times) deadlines.add(entry(time));
+      const sorted = times.toSorted((a, b) => a - b);
+      deepEqual(takeAll(deadlines, now).map((taken) => taken.dueMs), sorted.filter((time) => time <= now));
+      deepEqual(
+        takeAll(deadlines, Infinity).map((taken) => taken.dueMs),
+        sorted.filter((time) => time > now),
+      );
+    }),
+  );
+});
+
+Deno.test("Heap.add says when an entry is due before all others", () => {
+  let told = 0;
+  const deadlines = new Heap<Entry>(() => told++);
+  const counts = [5, 9, 5, 4, 6].map((dueMs) => {
+    deadlines.add(entry(dueMs));
+    return told;
+  });
+  deepEqual(counts, [1, 1, 1, 2, 2]);
+});
+
+Deno.test("Heap.remove withdraws exactly that entry and is harmless the second time", () => {
+  const deadlines = new Heap<Entry>();
+  const [a, b, c] = [entry(1), entry(1), entry(2)];
+  for (const each of [a, b, c]) deadlines.add(each);
+  deadlines.remove(a);
+  deadlines.remove(a);
+  equal(a.heapIndex, -1);
+  deepEqual(takeAll(deadlines, 10), [b, c]);
+  deadlines.remove(b);
+  equal(deadlines.size, 0);
+  deadlines.add(a);
+  equal(deadlines.takeDue(10), a, "a withdrawn entry may come back");
+});
+
+Deno.test("Heap.remove keeps the order of those that stay", () => {
+  const planned = fc.record({ dueMs: fc.integer({ min: 0, max: 1_000 }), stays: fc.boolean() });
+  fc.assert(fc.property(fc.array(planned, { minLength: 30, maxLength: 100 }), (plan) => {
+    const deadlines = new Heap<Entry>();
+    const entries = plan.map(({ dueMs }) => entry(dueMs));
+    for (const each of entries) deadlines.add(each);
+    plan.forEach(({ stays }, index) => stays || deadlines.remove(entries[index] as Entry));
+    const expected = plan.filter(({ stays }) => stays).map(({ dueMs }) => dueMs).toSorted((a, b) => a - b);
+    deepEqual(takeAll(deadlines, Infinity).map((taken) => taken.dueMs), expected);
+  }));
+});
+
+Deno.test("Heap agrees with a sorted list under any mix of add, remove and takeDue", () => {
+  const step = fc.oneof(
+    fc.record({ kind: fc.constant("add" as const), value: fc.integer({ min: 0, max: 30 }) }),
+    fc.record({ kind: fc.constant("remove" as const), value: fc.nat() }),
+    fc.record({ kind: fc.constant("take" as const), value: fc.integer({ min: 0, max: 30 }) }),
+  );
+  fc.assert(fc.property(fc.array(step, { maxLength: 120 }), (steps) => {
+    const deadlines = new Heap<Entry>();
+    let model: Entry[] = [];
+    for (const { kind, value } of steps) {
+      if (kind === "add") {
+        const added = entry(value);
+        deadlines.add(added);
+        model.push(added);
+      } else if (kind === "remove" && model.length > 0) {
+        const removed = model[value % model.length] as Entry;
+        deadlines.remove(removed);
+        equal(removed.heapIndex, -1);
+        model = model.filter((each) => each !== removed);
+      } else if (kind === "take") {
+        const taken = deadlines.takeDue(value);
+        const earliest = Math.min(...model.map((each) => each.dueMs));
+        equal(taken?.dueMs, earliest <= value ? earliest : undefined);
+        model = model.filter((each) => each !== taken);
+      }
+      equal(deadlines.size, model.length);
+      equal(deadlines.nextMs(), Math.min(...model.map((each) => each.dueMs)));
+    }
+    const left = takeAll(deadlines, Infinity);
+    deepEqual(left.map((each) => each.id).toSorted(), model.map((each) => each.id).toSorted());
+  }));
+});
+
+Deno.test("Heap.add asserts a finite time and one heap at most", () => {
+  const deadlines = new Heap<Entry>();
+  for (const wrong of [NaN, Infinity, -Infinity]) throws(() => deadlines.add(entry(wrong)), AssertionError);
+  const once = entry(1);
+  deadlines.add(once);
+  throws(() => deadlines.add(once), AssertionError);
+  throws(() => new Heap<Entry>().add(once), AssertionError);
+  equal(deadlines.size, 1);
+});
+
+Deno.test("Heap.remove asserts that the entry is in this heap", () => {
+  const [here, there] = [new Heap<Entry>(), new Heap<Entry>()];
+  const stray = entry(1);
+  there.add(stray);
+  throws(() => here.remove(stray), AssertionError);
+  equal(there.takeDue(1), stray, "and leaves it where it is");
+});
+
+Deno.test("Deadlines are due in the timers with the first of them, and hear of each whose time has come", () => {
+  const timers = new Timers();
+  const heard: number[] = [];
+  const [some, others] = [1, 2].map((kind) =>
+    new Deadlines<Entry>(timers, ({ dueMs }, now) => heard.push(kind, dueMs, now))
+  ) as [Deadlines<Entry>, Deadlines<Entry>];
+  const first = entry(5);
+  for (const each of [entry(20), first, entry(10)]) some.add(each);
+  others.add(entry(7));
+  equal(timers.nextMs(), 5);
+  some.remove(first);
+  equal(timers.nextMs(), 7);
+  timers.run(10);
+  deepEqual(heard, [2, 7, 10, 1, 10, 10]);
+  equal(timers.nextMs(), 20);
+  timers.run(20);
+  equal(timers.nextMs(), Infinity);
+});
+
+Deno.test("Deadlines.run leaves some of very many entries for the next call, in their order", () => {
+  const timers = new Timers();
+  const heard: number[] = [];
+  const deadlines = new Deadlines<Entry>(timers, ({ dueMs }) => heard.push(dueMs));
+  const times = Array.from({ length: 1_000 }, (_, index) => index);
+  for (const dueMs of times) deadlines.add(entry(dueMs));
+  timers.run(1_000);
+  ok(heard.length < 500 && timers.nextMs() === heard.length, `${heard.length} at once`);
+  while (timers.nextMs() <= 1_000) timers.run(1_000);
+  deepEqual(heard, times);
+});
+
+Deno.test("Deadlines.run leaves some of a few entries for the next call when each takes long", () => {
+  const heard: number[] = [];
+  const timers = new Timers(() => 1_000 + 10 * heard.length);
+  const deadlines = new Deadlines<Entry>(timers, ({ dueMs }) => heard.push(dueMs));
+  for (let dueMs = 0; dueMs < 20; dueMs++) deadlines.add(entry(dueMs));
+  timers.run(1_000);
+  ok(heard.length > 1 && heard.length < 10 && timers.nextMs() === heard.length, `${heard.length} at once`);
+});
+
+Deno.test("[P-86] Deadlines of accounts take turns when many are due, and can be removed or moved meanwhile", () => {
+  const timers = new Timers();
+  const heard: number[] = [];
+  const accountOf = ({ dueMs }: Entry) => dueMs < 990 ? "eve" : "ana";
+  const deadlines = new Deadlines<Entry>(timers, ({ dueMs }) => heard.push(dueMs), accountOf);
+  const entries = Array.from({ length: 1_000 }, (_, index) => entry(index));
+  for (const each of entries) deadlines.add(each);
+  timers.run(1_000);
+  timers.run(1_000);
+  deepEqual([heard.length, heard.filter((dueMs) => dueMs >= 990).length, deadlines.size], [128, 10, 872]);
+  for (const each of entries.slice(500)) deadlines.remove(each);
+  deadlines.add(Object.assign(entries[500]!, { dueMs: 2_000 }));
+  while (timers.nextMs() <= 1_000) timers.run(1_000);
+  deepEqual(heard.filter((dueMs) => dueMs < 990), [...Array(500).keys()]);
+  deepEqual([deadlines.size, timers.nextMs()], [1, 2_000]);
+});
+
+Deno.test("Timers.run runs a task once, also one that is due again at once", () => {
+  const timers = new Timers();
+  let runs = 0;
+  const task = {
+    dueMs: Infinity,
+    heapIndex: -1,
+    run(now: number) {
+      runs++;
+      timers.set(task, now);
+    },
+  };
+  timers.set(task, 1);
+  timers.run(1);
+  deepEqual([runs, timers.nextMs()], [1, 1]);
+  timers.set(task, Infinity);
+  timers.run(Infinity);
+  equal(runs, 1);
+});
