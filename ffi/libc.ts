@@ -61,10 +61,7 @@ const SYMBOLS = {
   clock_gettime: { parameters: ["i32", "buffer"], result: "i32" },
   socket: { parameters: ["i32", "i32", "i32"], result: "i32" },
   sendto: { parameters: ["i32", "buffer", "usize", "i32", "buffer", "u32"], result: "i32" },
-  recv: { parameters: ["i32", "buffer", "usize", "i32"], result: "i32" },
-  shutdown: { parameters: ["i32", "i32"], result: "i32" },
   getsockname: { parameters: ["i32", "buffer", "buffer"], result: "i32" },
-  getsockopt: { parameters: ["i32", "i32", "i32", "buffer", "buffer"], result: "i32" },
   setsockopt: { parameters: ["i32", "i32", "i32", "buffer", "u32"], result: "i32" },
   poll: { parameters: ["buffer", "usize", "i32"], result: "i32" },
   geteuid: { parameters: [], result: "u32" },
@@ -159,8 +156,6 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
   readonly #flock = new Int32Array(FLOCK_WORDS);
   readonly #unlockAll = new Int32Array(FLOCK_WORDS);
   readonly #statx = new Uint32Array(STATX_WORDS);
-  readonly #option = new Uint32Array(TCPI_LAST_DATA_SENT + 1);
-  readonly #optionLength = new Uint32Array(1);
   readonly #encoder = new TextEncoder();
   readonly #path = new Uint8Array(PATH_BYTES_MAX);
   readonly #newPath = new Uint8Array(PATH_BYTES_MAX);
@@ -442,39 +437,6 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
       );
     }
     return false;
-  }
-
-  /** This and the next four are the `SocketCalls` of `server/net/orphans.ts`. */
-  socketBytes(fd: number): number {
-    const info = this.#socketOption(fd, SOL_SOCKET, SO_MEMINFO);
-    return info[SK_MEMINFO_RMEM_ALLOC]! + info[SK_MEMINFO_WMEM_QUEUED]!;
-  }
-
-  sentAgoMs(fd: number): number {
-    return this.#socketOption(fd, IPPROTO_TCP, TCP_INFO)[TCPI_LAST_DATA_SENT]!;
-  }
-
-  keepSocket(fd: number): number {
-    if (this.#call.recv(fd, new Uint8Array(1), 1n, PEEK_DONT_WAIT) > 0) return -1;
-    const kept = this.#call.fcntl(fd, F_DUPFD_CLOEXEC, null);
-    if (kept === -1) this.resetAtClose(fd);
-    else this.#call.shutdown(fd, SHUT_RDWR);
-    return kept;
-  }
-
-  giveUpAfter(fd: number, deafMs: number): void {
-    this.#call.setsockopt(fd, IPPROTO_TCP, TCP_USER_TIMEOUT, Int32Array.of(deafMs), 4);
-  }
-
-  resetAtClose(fd: number): void {
-    this.#call.setsockopt(fd, SOL_SOCKET, SO_LINGER, Int32Array.of(1, 0), 8);
-  }
-
-  /** Returns the first words of an option; zeros if the kernel does not have it. */
-  #socketOption(fd: number, level: number, name: number): Uint32Array {
-    const words = this.#option.fill(0);
-    this.#call.getsockopt(fd, level, name, words, this.#optionLength.fill(words.byteLength));
-    return words;
   }
 
   /**
@@ -824,16 +786,6 @@ const TCP_NODELAY = 1;
 const TCP_USER_TIMEOUT = 18;
 const SO_SNDBUF = 7;
 const SO_RCVBUF = 8;
-const SO_LINGER = 13;
-const SO_MEMINFO = 55;
-const TCP_INFO = 11;
-/** Indexes of 32-bit words in these two. */
-const TCPI_LAST_DATA_SENT = 11;
-const SK_MEMINFO_RMEM_ALLOC = 0;
-const SK_MEMINFO_WMEM_QUEUED = 5;
-const SHUT_RDWR = 2;
-const PEEK_DONT_WAIT = 0x2 | 0x40;
-const F_DUPFD_CLOEXEC = 1_030;
 const AF_INET = 2;
 const AF_INET6 = 10;
 /** Length of a `sockaddr_in6`. */

@@ -15,7 +15,6 @@
  * @module
  */
 import { dirname } from "node:path";
-import { X509Certificate } from "node:crypto";
 import process from "node:process";
 import { getHeapStatistics } from "node:v8";
 import type { Fault } from "../client/protocol/codes.ts";
@@ -29,35 +28,33 @@ import { assert } from "./runtime/assert.ts";
 import { type Clock, epochMsOf, SYSTEM_CLOCK, TurnClock } from "./runtime/clock.ts";
 import { Timers } from "./runtime/deadlines.ts";
 import {
+  defaultConnectionsMax,
   type DescriptorPlan,
-  fitLimits,
   type Limits,
   memoryLimit,
   planAddress,
   planDescriptors,
   planLocks,
-  spareConnections,
 } from "./runtime/limits.ts";
 import { type Log, type LogFields, Throttle, throttledLog } from "./runtime/log.ts";
 import { randomText } from "./runtime/random_text.ts";
-import { orSay, TlsFilesError } from "./runtime/system_error.ts";
+import { orSay } from "./runtime/system_error.ts";
 import { type Config, listeningWarnings } from "./config/config.ts";
-import { isLoopback } from "./config/options.ts";
 import type { Dialects } from "./api/conversation.ts";
 import { LegacyConversation } from "./api/compat/original.ts";
 import { NativeConversation } from "./api/native.ts";
 import { TextConversation } from "./api/compat/godistlock.ts";
 import { admitDirectory } from "./store/doctor/directory.ts";
-import { PageGuard } from "./api/rest/request.ts";
-import type { HttpApp, HttpParts, OperationParts } from "./api/rest/routes.ts";
-import { type Answerer, HttpServer } from "./net/http.ts";
+import type { Answerer } from "./api/rest/request.ts";
+import type { HttpApp } from "./api/rest/routes.ts";
+import type { HttpParts, OperationParts } from "./api/rest/context.ts";
 import { type Audit, auditInLog } from "./observe/audit.ts";
 import { isHealthy, readinessChecks } from "./observe/health.ts";
 import { EventLoopLag, History } from "./observe/history.ts";
 import { type MetricSources, type ProcessFigures, renderMetrics } from "./observe/metrics.ts";
 import { NameClasses } from "./observe/name_classes.ts";
 import { CountedCalls, LockTally, StoreTally } from "./observe/tallies.ts";
-import { type Gate, OPEN_GATE } from "./session/access.ts";
+import { OPEN_GATE } from "./session/access.ts";
 import { openAccessKeyGate } from "./session/access_keys.ts";
 import { Administration } from "./session/administration.ts";
 import { type Observer, observers, Sessions } from "./session/sessions.ts";
@@ -70,10 +67,11 @@ import type { EtcdStoreOptions } from "./store/etcd/etcd_store.ts";
 import type { openEtcdStore } from "./store/etcd/open_store.ts";
 import type { SessionId, Store, StoreEffect } from "./store/store.ts";
 import { joinInProcess } from "./net/in_process.ts";
-import { checkCredentials, Port, type TlsCredentials } from "./net/port.ts";
-import { Connections, httpShare, SOCKET_BUFFER_BYTES } from "./net/connections.ts";
-import { Orphans } from "./net/orphans.ts";
-import { serveTcp } from "./net/tcp.ts";
+import { Connections } from "./net/connections.ts";
+import { type DaemonAddresses, Ports } from "./net/ports.ts";
+import { SOCKET_BUFFER_BYTES } from "./net/socket.ts";
+import { IoPoll } from "./runtime/io_poll.ts";
+import { Scheduler } from "./runtime/scheduler.ts";
 
 /** Longest delay of the daemon's single timer, in milliseconds. */
 const TIMER_MS_MAX = 60_000;
@@ -123,6 +121,7 @@ export class Daemon {
   readonly #connections: Connections;
   readonly #ports: Ports;
   readonly #dialects: Dialects;
+  readonly #poll = new IoPoll();
   readonly #reloads = new Reloads();
   #timer: ReturnType<typeof setTimeout> | undefined;
   #timerDueMs = Infinity;
@@ -149,17 +148,15 @@ export class Daemon {
     this.guarantee = store.guarantee;
     // Throttled, since clients can cause errors of their connections at will.
     const throttled = throttledLog(log, resources.use(new Throttle()));
-    const afterTurn = () => this.#afterTurn();
+    const afterBatch = () => this.#afterBatch();
     const commit = () => store.commit?.();
-    const orphansMax = () =>
-      spareConnections(limits.connectionsMax) + Math.max(0, limits.connectionsMax - this.#connections.size);
     this.#connections = new Connections({
       clock,
       timers,
       log: throttled,
       limits,
-      orphans: resources.use(new Orphans(opened.libc, orphansMax, throttled)),
-      afterTurn,
+      scheduler: new Scheduler(clock, () => this.#poll.next()),
+      afterBatch,
       commit,
       onBroken,
     });
@@ -174,9 +171,7 @@ export class Daemon {
       serverName,
       limits,
       log: throttled,
-      turn: (work) => this.#connections.turn(work),
-      unsentWeight: () => this.#connections.unsentWeight,
-      serve: (client, work, afterMs) => this.#connections.serve(client, work, afterMs),
+      batch: (work) => this.#connections.batch(work),
       operation: this.#operation(),
       apiKey: config.apiKey,
       newWord: () => randomText(WORD_BYTES),
@@ -184,16 +179,13 @@ export class Daemon {
         ? secretOf(store.guarantee === "nfs" ? new DirectFiles(opened.libc) : opened.libc, config.directory)
         : crypto.getRandomValues(new Uint8Array(KEY_SECRET_BYTES)),
     });
-    this.#ports = new Ports({
-      config,
-      limits,
-      log: throttled,
+    this.#ports = new Ports(config, {
       connections: this.#connections,
       dialects: this.#dialects,
       gate: sessions.gate,
       answer: app?.answer ?? NOT_FOUND,
     });
-    this.#addReloads();
+    this.#addReloads(config);
   }
 
   /** The addresses on which it listens. */
@@ -212,33 +204,25 @@ export class Daemon {
     let started: Daemon | undefined;
     const wake = () => started && started.#wake();
     const answer = async (id: SessionId, work: () => void) => started && await started.#answer(id, work);
-    const nextLook = async () => started && await started.#connections.scheduler.nextLook();
+    const nextLook = async () => started && await started.#poll.next();
     const opened = openStoreFor(config, { ...options, wake, answer, nextLook }, opening);
     const resources = opening.move();
     try {
       started = new Daemon(config, options, opened, resources);
-      await started.#ports.listen();
-      if (Object.values(started.addresses).some((address) => address !== null)) await started.#watchSockets();
-      started.#afterTurn();
+      started.#afterBatch();
       const { heartbeatMs } = opened.limits;
       // Not sooner than by heartbeats: without them a program may stand still for as long as it likes.
       const deafMs = heartbeatMs && Math.max(60_000, SILENT_BEATS_MAX * heartbeatMs);
-      for (const address of Object.values(started.addresses)) {
-        if (address) opened.libc.tuneSocket(address.port, deafMs, SOCKET_BUFFER_BYTES);
+      const ports = started.#ports.numbers;
+      for (const port of ports) opened.libc.tuneSocket(port, deafMs, SOCKET_BUFFER_BYTES);
+      if (ports.length > 0) {
+        await started.#poll.open().catch((error) => options.log.warn("daemon.unwatched", { error }));
       }
       started.#logReady(config);
       return started;
     } catch (error) {
       resources.dispose();
       throw error;
-    }
-  }
-
-  async #watchSockets(): Promise<void> {
-    try {
-      await this.#connections.scheduler.watchSockets();
-    } catch (error) {
-      this.#log.warn("daemon.unwatched", { error });
     }
   }
 
@@ -271,14 +255,14 @@ export class Daemon {
     if (!this.#drained) {
       this.#drained = Promise.withResolvers<void>();
       const timer = setTimeout(this.#drained.resolve, drainTimeoutMs);
-      this.#connections.turn(() => sessions.drain(drainTimeoutMs, isFinal));
+      this.#connections.batch(() => sessions.drain(drainTimeoutMs, isFinal));
       const ending = [...sessions.all()].filter((session) => !sessions.staysToTheEnd(session));
       const locks = ending.reduce((sum, { id }) => sum + store.countsOf(id).locks, 0);
       this.#log.info("daemon.draining", { sessions: ending.length, locks, drainTimeoutMs });
       await this.#drained.promise;
       clearTimeout(timer);
     } else if (isFinal && !this.#stopped) {
-      this.#connections.turn(() => sessions.drain(sessions.drainsInMs ?? 0, isFinal));
+      this.#connections.batch(() => sessions.drain(sessions.drainsInMs ?? 0, isFinal));
     }
     await this.#drained.promise;
     await this.stop();
@@ -298,7 +282,7 @@ export class Daemon {
     const { sessions, store } = this.#opened;
     this.#log.info("daemon.stopping", { sessions: sessions.size, locks: store.lockCount });
     const empty = this.#connections.close();
-    this.#connections.turn(() => sessions.hangUp("connected"));
+    this.#connections.batch(() => sessions.hangUp("connected"));
     let patience: ReturnType<typeof setTimeout> | undefined;
     const late = new Promise<void>((resolve) => patience = setTimeout(resolve, FAREWELL_MS));
     let isSettled = !store.settled;
@@ -308,13 +292,13 @@ export class Daemon {
     if (!isSettled) this.#log.warn("daemon.stop_incomplete", { waitedMs: FAREWELL_MS });
     // Not before: the next daemon at this address would tell clients that their sessions are gone.
     this.#ports.close();
-    this.#connections.turn(() => this.#connections.cutAll());
+    this.#connections.batch(() => this.#connections.destroyAll());
     await this.#ports.stop();
-    this.#connections.turn(() => sessions.hangUp("all"));
-    this.#connections.scheduler.close();
+    this.#connections.batch(() => sessions.hangUp("all"));
     clearTimeout(this.#timer);
     this.#timer = undefined;
     await store.close();
+    await this.#poll.close();
     // Ignores later wake-ups.
     this.#isWoken = true;
     this.#resources.dispose();
@@ -323,7 +307,7 @@ export class Daemon {
   }
 
   /** Sets the single timer for the next deadline. The work itself is done in later turns. */
-  #afterTurn(): void {
+  #afterBatch(): void {
     const { store, timers, sessions } = this.#opened;
     if (this.#drained && sessions.isDrained()) this.#drained.resolve();
     if (this.#stopped || this.#isResting) return;
@@ -339,14 +323,14 @@ export class Daemon {
 
   /** Does what is due. The rest waits for the sockets, which get no turn between timers that are due. */
   async #onTimer(): Promise<void> {
-    this.#connections.turn(() => this.#tick());
+    this.#connections.batch(() => this.#tick());
     if (this.#timerDueMs > this.#clock.now()) return;
     clearTimeout(this.#timer);
     this.#timerDueMs = Infinity;
     this.#isResting = true;
-    await this.#connections.scheduler.nextLook();
+    await this.#poll.next();
     this.#isResting = false;
-    this.#afterTurn();
+    this.#afterBatch();
   }
 
   #tick(): void {
@@ -360,12 +344,8 @@ export class Daemon {
 
   /** Makes an answer of the store to a session in the share of its client. */
   async #answer(id: SessionId, work: () => void): Promise<void> {
-    const { listener, transport, access } = this.#opened.sessions.find(id) ?? {};
-    if (listener?.answer) return await listener.answer(work);
-    const client = access && transport === "http"
-      ? httpShare(access.account)
-      : { workedMs: 0, peer: id, conversation: { introduced: true, account: access?.account } };
-    await this.#connections.scheduler.run(client, () => this.#connections.turn(work));
+    await id;
+    await this.#connections.schedule(work);
   }
 
   /** Starts a turn soon for work of the store, once for any number of calls. */
@@ -374,18 +354,18 @@ export class Daemon {
     this.#isWoken = true;
     queueMicrotask(() => {
       this.#isWoken = false;
-      this.#connections.turn(() => this.#tick());
+      this.#connections.batch(() => this.#tick());
     });
   }
 
-  #addReloads(): void {
+  #addReloads({ tlsCert }: Config): void {
     const { audit, reloadAccessKeys, sessions } = this.#opened;
     if (audit.reopen) this.#reloads.add("audit", () => audit.reopen?.());
-    if (this.#ports.speaksTls) this.#reloads.add("tls", () => this.#ports.renewCredentials());
+    if (tlsCert !== null) this.#reloads.add("tls", () => this.#ports.reloadCertificate());
     if (!reloadAccessKeys) return;
     this.#reloads.add("access-keys", () => {
       const hasOtherRules = reloadAccessKeys();
-      this.#connections.turn(() => {
+      this.#connections.batch(() => {
         sessions.endWithdrawn();
         // Watches were told nothing of names that they may read now [P-62].
         if (hasOtherRules) sessions.watches.missed(sessions.clock.now());
@@ -499,14 +479,16 @@ function openStoreFor(
   if (!etcd) prepareDirectory(config, libc, log, clock);
   const timers = new Timers(() => clock.running.now());
   const memoryBytes = memoryLimit((path) => readKernelText(libc, path));
-  const fitted = fitLimits(config.limits, config.fittedLimits, memoryBytes);
-  const plan = planDescriptors(raiseDescriptorLimit(libc), fitted);
+  const connectionsMax = config.fitsConnectionsToMemory
+    ? defaultConnectionsMax(memoryBytes)
+    : config.limits.connectionsMax;
+  const plan = planDescriptors(raiseDescriptorLimit(libc), { connectionsMax });
   const facts = etcd ? undefined : lookAtNfs(libc, directory);
   const heapBytes = getHeapStatistics().heap_size_limit;
   const locksMax = planLocks({ heapBytes, memoryBytes }, etcd ? "etcd" : "directory");
   const connectionsPerAddressMax = planAddress(plan, config.limits);
   const lowered = { ...plan, connectionsPerAddressMax, ...clientLimits(config.limits, facts?.leaseMs, log) };
-  const limits = { ...fitted, ...lowered, locksMax };
+  const limits = { ...config.limits, ...lowered, locksMax };
   // Reads the host name from the kernel, since asking the runtime takes one more permission.
   const host = readKernelText(libc, "/proc/sys/kernel/hostname")?.trim();
   const serverName = config.serverName ?? host ?? "distrilock";
@@ -608,110 +590,6 @@ function throttledAudit(audit: Audit, throttle: Throttle): (event: string, field
   };
 }
 
-/** The addresses of a daemon; null for a port that is off. */
-export interface DaemonAddresses {
-  readonly tcp: Deno.NetAddr | null;
-  readonly http: Deno.NetAddr | null;
-}
-
-/** Options of {@link Ports}. */
-export interface PortsOptions {
-  readonly config: Config;
-  readonly limits: Limits;
-  readonly log: Log;
-  readonly connections: Connections;
-  readonly dialects: Dialects;
-  readonly gate: Gate;
-  /** Answers HTTP requests that are not WebSocket upgrades. */
-  readonly answer: Answerer;
-}
-
-/**
- * The open ports of a daemon: TCP, and HTTP with its protection against pages of other origins; with or
- * without TLS.
- */
-export class Ports {
-  /** Set by {@link listen}. */
-  addresses: DaemonAddresses = { tcp: null, http: null };
-  readonly speaksTls: boolean;
-  readonly #options: PortsOptions;
-  readonly #tcp: Port | null;
-  readonly #http: HttpServer | null = null;
-  #serving: Promise<void> = Promise.resolve();
-
-  /** Opens the TCP port. Throws a TlsFilesError or an error of the operating system. */
-  constructor(options: PortsOptions) {
-    const { config, limits, log, connections, dialects, gate, answer } = options;
-    const { address, httpAddress } = config;
-    this.#options = options;
-    // It starts all the same: the clock may not be set yet, and a reload can follow.
-    const credentials = readTlsFiles(config, log, (finding) => log.error("tls.out_of_date", { finding }));
-    this.speaksTls = credentials !== undefined;
-    const pages = new PageGuard({
-      origins: config.allowOrigin,
-      host: httpAddress?.host ?? "localhost",
-      isLoopback: httpAddress !== null && isLoopback(httpAddress),
-      admitsStrangers: () => gate.admitsStrangers,
-    });
-    this.#tcp = address && Port.open({ hostname: address.host, port: address.port }, credentials);
-    this.#http = httpAddress && new HttpServer({
-      hostname: httpAddress.host,
-      port: httpAddress.port,
-      credentials,
-      connections,
-      limits,
-      log,
-      dialects,
-      gate,
-      pages,
-      answer,
-      tcpPort: this.#tcp?.addr.port,
-    });
-  }
-
-  /** Starts to accept connections. Rejects with an error of the operating system, after closing all ports. */
-  async listen(): Promise<void> {
-    const { connections, dialects } = this.#options;
-    try {
-      this.addresses = { tcp: this.#tcp?.addr ?? null, http: await this.#http?.listen() ?? null };
-    } catch (error) {
-      this.#tcp?.close();
-      throw error;
-    }
-    if (this.#tcp) {
-      this.#serving = serveTcp(this.#tcp, { connections, dialects, httpPort: this.addresses.http?.port });
-    }
-  }
-
-  /**
-   * Reloads the TLS files, and uses them from now on. Throws a TlsFilesError, and then keeps the old ones.
-   */
-  renewCredentials(): void {
-    const { config, log } = this.#options;
-    const credentials = readTlsFiles(config, log, (finding) => {
-      throw new Error(finding);
-    });
-    if (!credentials) return;
-    this.#tcp?.renew(credentials);
-    this.#http?.renew(credentials);
-  }
-
-  /** Stops accepting TCP connections; HTTP stays open until {@link stop}. */
-  close(): void {
-    this.#tcp?.close();
-  }
-
-  /** Resolves when every pending HTTP answer is sent, or cannot be. */
-  async settled(): Promise<void> {
-    await this.#http?.settled();
-  }
-
-  /** Resolves when all ports are closed. TCP connections have to be ended separately. */
-  async stop(): Promise<void> {
-    await Promise.all([this.#serving, this.#http?.stop()]);
-  }
-}
-
 function makeDialects(
   { serverName, limits, sessions }: OpenedStore,
   administration: Administration,
@@ -729,36 +607,6 @@ function makeDialects(
     text: (wire) => new TextConversation({ sessions, textSilenceMs }, wire),
     legacy: (wire, access) => new LegacyConversation({ sessions, access }, wire),
   };
-}
-
-/**
- * Reads the TLS files; returns undefined when TLS is off. Throws a {@link TlsFilesError} that says what is
- * wrong with them. Calls `onOutOfDate` for a certificate that has expired, or is not valid yet.
- */
-export function readTlsFiles(
-  { tlsCert, tlsKey }: Pick<Config, "tlsCert" | "tlsKey">,
-  log: Log,
-  onOutOfDate: (finding: string) => void,
-): TlsCredentials | undefined {
-  if (tlsCert === null || tlsKey === null) return undefined;
-  try {
-    const credentials = { cert: Deno.readTextFileSync(tlsCert), key: Deno.readTextFileSync(tlsKey) };
-    // The key may come first in the same file.
-    const begins = [...credentials.cert.matchAll(/-----BEGIN CERTIFICATE-----/g)];
-    // All are parsed: the runtime would send a damaged one of the chain as it is.
-    const [own] = begins.map(({ index }) => new X509Certificate(credentials.cert.slice(index)));
-    if (!own) throw new Error("the first has no certificate in PEM");
-    const { subject, validFrom, validTo } = own;
-    checkCredentials(credentials);
-    if (Date.now() < Date.parse(validFrom) || Date.now() > Date.parse(validTo)) {
-      onOutOfDate(`the certificate is valid only from ${validFrom} to ${validTo}`);
-    }
-    log.info("tls.loaded", { certificate: tlsCert, subject, validTo });
-    return credentials;
-  } catch (error) {
-    if (!(error instanceof Error)) throw error;
-    throw new TlsFilesError([tlsCert, tlsKey], error);
-  }
 }
 
 /**

@@ -7,7 +7,6 @@
 import type { Fault } from "../../client/protocol/codes.ts";
 import type { ClientProfile } from "../../client/protocol/messages.ts";
 import type { Access } from "../session/access.ts";
-import type { Seat } from "../session/session.ts";
 import type { Happening } from "../store/store.ts";
 
 /** Why a connection is closed: the status codes of RFC 6455 section 7.4.1. TCP cannot transmit them. */
@@ -20,8 +19,6 @@ export const CLOSE = {
   protocol: 1002,
   /** Unsupported kind of data: binary frames. */
   unsupportedData: 1003,
-  /** Text that is not UTF-8. */
-  invalidText: 1007,
   /** A limit without its own status. */
   policy: 1008,
   /** A frame is too long. */
@@ -36,27 +33,14 @@ export interface Wire {
   readonly transport: "tcp" | "websocket" | "in-process";
   /** The address of the peer, for people. */
   readonly peer: string;
-  /**
-   * The approximate number of bytes that wait to be sent, without those of a write in progress; more when the
-   * daemon is short of room for them.
-   */
+  /** The approximate size of the buffered output, excluding a write in progress. */
   readonly unsentBytes: number;
-  /**
-   * Counts the connection for the limits of [P-61], or returns which one is reached. It takes the seat
-   * `before`, whose connection the caller has to close. Absent where connections take nothing from others.
-   */
-  countFor?(account: string, before?: Seat): Fault | undefined;
-  /** Lets a connection that has ended go on counting, for `helloTimeoutMs` at most. */
-  keepSeat?(account: string): Seat | undefined;
+  /** Counts the connection against the limits of [P-61], or returns the limit that it would exceed. */
+  admit(account: string, isResume?: boolean): Fault | undefined;
   /** Sends one frame. Does nothing once the connection is closing. */
   send(frame: string): void;
-  /**
-   * Does work in the peer's share of the time, when it has read enough. Resolves when that is done. On TCP
-   * never within the call: text lines rely on that.
-   */
-  answer(work: () => void): Promise<void>;
-  /** Repeats work in that share until it returns false, whether the peer reads or not; never in the call. */
-  inTurns(work: () => boolean): Promise<void>;
+  /** Runs work in a later batch, never within this call. Resolves when the work is done. */
+  defer(work: () => void): Promise<void>;
   /** Sends what is queued, then closes. `ended` is called in any case. */
   close(code: CloseCode): void;
   /**
@@ -78,8 +62,6 @@ export function profileAt({ transport, peer }: Wire, client?: ClientProfile): Cl
 export interface Conversation {
   /** Whether the peer has introduced itself. */
   readonly introduced: boolean;
-  /** Whose share of the daemon's time its work takes, once it has introduced itself. */
-  readonly account?: string | undefined;
   /** What to wait for before more frames of the peer are handled; absent: nothing. */
   readonly backlog?: Promise<void> | undefined;
   /** Called when the connection was accepted, before any frame. */

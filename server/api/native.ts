@@ -27,10 +27,9 @@ import type {
 import { PROTOCOL_VERSION } from "../../client/protocol/version.ts";
 import { assertNever } from "../runtime/assert.ts";
 import { epochMsOf } from "../runtime/clock.ts";
-import type { Converted, Granted } from "../lock/commands.ts";
 import { type Access, isAccess } from "../session/access.ts";
 import type { Administration, AdministrationVerb, Administrator } from "../session/administration.ts";
-import type { Seat, Session, SessionListener } from "../session/session.ts";
+import type { Session, SessionListener } from "../session/session.ts";
 import { adoptSession, type ResumeOptions, type Sessions } from "../session/sessions.ts";
 import type { WatchEffect, WatchEvent } from "../session/watches.ts";
 import type { Effect } from "../store/store.ts";
@@ -52,14 +51,6 @@ export interface NativeOptions {
   readonly heartbeatMs: number;
 }
 
-/**
- * Characters of values that the grants of one write may have before they are queued. A grant can take 200 KB,
- * and one answer of the store can bring thousands, for which no request has paid with its time.
- */
-const VALUES_AT_ONCE = 2_048;
-/** Characters of queued messages that are sent between two looks at the clock. */
-const QUEUED_AT_ONCE = 16_384;
-
 export class NativeConversation implements Conversation, SessionListener {
   readonly heartbeatMs: number;
   askMs: number;
@@ -70,15 +61,6 @@ export class NativeConversation implements Conversation, SessionListener {
   #resuming: PromiseWithResolvers<void> | undefined;
   #isOver = false;
   #byeAnswered: Promise<void> | undefined;
-  /** Grants that wait for a turn to be encoded, and the frames behind them, with the length of those. */
-  readonly #queue: (Granted | Converted | string)[] = [];
-  #queuedLength = 0;
-  /** Resolves when the queue is empty; undefined then. */
-  #sending: Promise<void> | undefined;
-  /** See {@link VALUES_AT_ONCE}. */
-  #valuesLength = 0;
-  /** Whether a request is being carried out that has had no grant yet: its turn pays for one. */
-  #isPaid = false;
 
   constructor(options: NativeOptions, wire: Wire) {
     this.heartbeatMs = this.askMs = options.heartbeatMs;
@@ -90,12 +72,8 @@ export class NativeConversation implements Conversation, SessionListener {
     return this.#session !== undefined || this.#byeAnswered !== undefined;
   }
 
-  get account(): string | undefined {
-    return this.#session?.access.account;
-  }
-
   get backlog(): Promise<void> | undefined {
-    return this.#resuming?.promise ?? this.#sending ?? this.#session?.backlog;
+    return this.#resuming?.promise ?? this.#session?.backlog;
   }
 
   receive(frame: string): void {
@@ -114,7 +92,7 @@ export class NativeConversation implements Conversation, SessionListener {
 
   fail({ code, message }: Fault, close: CloseCode): void {
     this.#refuse(null, code, message);
-    this.#close(close);
+    this.#wire.close(close);
   }
 
   ping(): void {
@@ -127,67 +105,23 @@ export class NativeConversation implements Conversation, SessionListener {
   }
 
   lastAnswers(): Promise<void> | undefined {
-    return this.#byeAnswered ?? this.#session?.lastAnswers()?.then(() => this.#sending) ?? this.#sending;
+    return this.#byeAnswered ?? this.#session?.lastAnswers();
   }
 
   ended(): void {
     this.#isOver = true;
-    this.#queue.length = 0;
     this.#endResuming();
-    const session = this.#session;
-    if (!session) return;
-    session.leave(this);
+    this.#session?.leave(this);
     this.#session = undefined;
-    const canLose = session.stage === "detached" && this.#options.sessions.usedBy(session) > 0;
-    session.seat = canLose ? this.#wire.keepSeat?.(session.access.account) : undefined;
   }
 
   get unsentBytes(): number {
-    return this.#wire.unsentBytes + this.#queuedLength;
-  }
-
-  answer(work: () => void): Promise<void> {
-    return this.#sending?.then(() => this.answer(work)) ?? this.#wire.answer(work);
+    return this.#wire.unsentBytes;
   }
 
   hear(effect: Effect | WatchEffect): void {
-    if (effect.type === "event") return this.#sendFrame(eventFrame(effect));
-    const isGrant = effect.type === "granted" || effect.type === "converted";
-    if (!isGrant || !this.#hasToWait(effect)) return this.#sendFrame(this.#encode(effect));
-    this.#queue.push(effect);
-    // Also to a client that does not read: only what is encoded counts for the limits of output.
-    this.#sending ??= this.#wire.inTurns(() => this.#sendQueued());
-  }
-
-  /** Counts the values of a grant, and returns whether it is queued. */
-  #hasToWait(grant: Granted | Converted): boolean {
-    if (this.#sending) return true;
-    if (this.#isPaid) return this.#isPaid = false;
-    if (this.#wire.unsentBytes === 0) this.#valuesLength = 0;
-    const fenced = grant.type === "granted" ? grant.fenced : [grant];
-    for (const { value } of fenced) this.#valuesLength += value?.text.length ?? 0;
-    return this.#valuesLength > VALUES_AT_ONCE;
-  }
-
-  /** Sends some of the queue, and returns whether more is left. */
-  #sendQueued(): boolean {
-    let [count, length] = [0, 0];
-    for (const next of this.#queue) {
-      if (typeof next === "string") this.#queuedLength -= next.length;
-      const frame = typeof next === "string" ? next : this.#encode(next);
-      this.#wire.send(frame);
-      count++;
-      if ((length += frame.length) >= QUEUED_AT_ONCE) break;
-    }
-    this.#queue.splice(0, count);
-    if (this.#queue.length > 0) return true;
-    this.#sending = undefined;
-    this.#valuesLength = 0;
-    return false;
-  }
-
-  #encode(effect: Parameters<typeof messageOf>[0]): string {
-    return encodeMessage(messageOf(effect, this.#options.sessions.store.guarantee));
+    if (effect.type === "event") this.#wire.send(eventFrame(effect));
+    else this.#send(messageOf(effect, this.#options.sessions.store.guarantee));
   }
 
   drain(closesIn: number): void {
@@ -198,14 +132,14 @@ export class NativeConversation implements Conversation, SessionListener {
     this.#isOver = true;
     this.#session = undefined;
     if (reason !== undefined) this.#send({ push: "closing", reason });
-    this.#close(reason === undefined ? CLOSE.goingAway : CLOSE.policy);
+    this.#wire.close(reason === undefined ? CLOSE.goingAway : CLOSE.policy);
   }
 
   #hello({ id, version, accessKey, client, grace, resume, visit }: Checked<"hello">): void {
     if (version !== PROTOCOL_VERSION) {
       const message = `Cannot speak version ${version}: this server speaks ${PROTOCOL_VERSION}`;
       this.#refuse(id, "UNSUPPORTED", message);
-      return this.#close(CLOSE.protocol);
+      return this.#wire.close(CLOSE.protocol);
     }
     if (this.#session) {
       return this.#refuse(id, "BAD_REQUEST", "Cannot open a session: the connection has one");
@@ -216,12 +150,12 @@ export class NativeConversation implements Conversation, SessionListener {
       return this.#wire.closeLater(encodeMessage({ id, ok: false, error: access }), CLOSE.policy);
     }
     if (resume) return this.#resume(id, resume, access);
-    if (!this.#takeSeat(id, access)) return;
+    if (!this.#admit(id, access)) return;
     const refusal = sessions.refusal(sessions.graceFor(grace), access.account, visit);
     if (refusal) {
       this.#refuse(id, refusal.code, refusal.message);
       // The client may try again without a grace; but a draining daemon accepts no session at all.
-      return refusal.code === "DRAINING" ? this.#close(CLOSE.goingAway) : undefined;
+      return refusal.code === "DRAINING" ? this.#wire.close(CLOSE.goingAway) : undefined;
     }
     const { transport } = this.#wire;
     const profile = profileAt(this.#wire, client);
@@ -231,11 +165,11 @@ export class NativeConversation implements Conversation, SessionListener {
   }
 
   /** Counts the connection; or refuses its hello, closes it, and returns false. */
-  #takeSeat(id: number, { account }: Access, before?: Seat): boolean {
-    const excess = this.#wire.countFor?.(account, before);
+  #admit(id: number, { account }: Access, isResume = false): boolean {
+    const excess = this.#wire.admit(account, isResume);
     if (!excess) return true;
     this.#refuse(id, excess.code, excess.message);
-    this.#close(CLOSE.policy);
+    this.#wire.close(CLOSE.policy);
     return false;
   }
 
@@ -254,7 +188,7 @@ export class NativeConversation implements Conversation, SessionListener {
   /** Resumes a session that is here, or takes it over from another daemon. */
   #goOn(id: number, resume: Resume, options: ResumeOptions): void {
     const { sessions } = this.#options;
-    if (!this.#takeSeat(id, options.access, sessions.resumable(resume, options)?.seat)) return;
+    if (!this.#admit(id, options.access, sessions.resumable(resume, options) !== undefined)) return;
     const session = sessions.resume(this, resume, options);
     if (session && "code" in session) return this.#refuse(id, session.code, session.message);
     if (session) return this.#resumed(id, this.#session = session);
@@ -288,7 +222,7 @@ export class NativeConversation implements Conversation, SessionListener {
       return this.#refuse(id, "SESSION_GONE", message);
     }
     this.#refuse(id, "DRAINING", "Cannot resume the session: the daemon leaves service");
-    this.#close(CLOSE.goingAway);
+    this.#wire.close(CLOSE.goingAway);
   }
 
   #resumed(id: number, session: Session): void {
@@ -307,7 +241,6 @@ export class NativeConversation implements Conversation, SessionListener {
   ): void {
     const { sessions, server, limits, heartbeatMs } = this.#options;
     const { graceMs, validForMs } = session;
-    session.seat = this.#wire;
     // A client pings at every third of them, unless its timers are late, as in the hidden tab of a browser.
     this.askMs = Math.min(heartbeatMs, (graceMs || Infinity) / 2, (validForMs || Infinity) / 2);
     this.#send({
@@ -342,7 +275,7 @@ export class NativeConversation implements Conversation, SessionListener {
           this.#session = undefined;
           this.#isOver = true;
           const { listener } = session;
-          this.#byeAnswered = this.#answerEnd(id, session.end(), () => this.#close(CLOSE.normal));
+          this.#byeAnswered = this.#answerEnd(id, session.end(), () => this.#wire.close(CLOSE.normal));
           // It may have been resumed while its end waited.
           if (listener !== this) listener?.hangUp("the session was ended by a bye on another connection");
         };
@@ -357,9 +290,7 @@ export class NativeConversation implements Conversation, SessionListener {
         return this.#administrate(administrator, request);
       }
       default:
-        this.#isPaid = true;
         session.do(request);
-        this.#isPaid = false;
     }
   }
 
@@ -409,7 +340,7 @@ export class NativeConversation implements Conversation, SessionListener {
       else this.#send({ id, ok: true });
       done();
     };
-    return ended ? ended.then((fault) => this.answer(() => answer(fault))) : void answer(undefined);
+    return ended ? ended.then((fault) => this.#wire.defer(() => answer(fault))) : void answer(undefined);
   }
 
   #endResuming(): void {
@@ -422,19 +353,7 @@ export class NativeConversation implements Conversation, SessionListener {
   }
 
   #send(message: ServerMessage): void {
-    this.#sendFrame(encodeMessage(message));
-  }
-
-  #sendFrame(frame: string): void {
-    if (this.#queue.length === 0) return this.#wire.send(frame);
-    this.#queue.push(frame);
-    this.#queuedLength += frame.length;
-  }
-
-  /** Closes the connection. Queued grants are lost, as on a connection that breaks. */
-  #close(code: CloseCode): void {
-    for (const next of this.#queue.splice(0)) if (typeof next === "string") this.#wire.send(next);
-    this.#wire.close(code);
+    this.#wire.send(encodeMessage(message));
   }
 }
 

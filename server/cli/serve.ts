@@ -41,8 +41,10 @@ export const SAME_SIGNAL_MS = 500;
  *
  * @throws {UsageError} for an invalid configuration.
  */
-export async function serve(argv: readonly string[]): Promise<number> {
-  const config = readConfig(argv, readEnvironment, Deno.readTextFileSync);
+export async function serve(
+  argv: readonly string[],
+  config: Config = readConfig(argv, readEnvironment, Deno.readTextFileSync),
+): Promise<number> {
   const tracing = await loadTracing(config.metricClasses ?? []);
   // Listens before the daemon reports that it is ready: a script that waits for that may send a signal at
   // once.

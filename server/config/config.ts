@@ -9,8 +9,7 @@ import { UsageError, Words } from "../../client/cli/command.ts";
 import {
   addressShare,
   checkLimits,
-  FITTED_LIMITS,
-  type FittedLimit,
+  completeLimits,
   LIMIT_NAMES,
   type Limits,
   LimitsError,
@@ -41,8 +40,8 @@ export type Config =
   & { readonly [K in keyof typeof OPTIONS]: Value<(typeof OPTIONS)[K]> }
   & {
     readonly limits: Limits;
-    /** Those that were not given, and that the daemon lowers to fit its memory. */
-    readonly fittedLimits: readonly FittedLimit[];
+    /** False if `--connections-max` was given. Otherwise the daemon lowers that limit to fit its memory. */
+    readonly fitsConnectionsToMemory: boolean;
   };
 
 /** Looks up an environment variable. */
@@ -89,8 +88,10 @@ export function configOf(words: Words, env: ReadVariable, readText: (path: strin
   }
   const config = {
     ...read(OPTIONS),
-    limits: Object.fromEntries(LIMIT_NAMES.map((limit) => [limit, limits[LIMIT_KEYS[limit]]])),
-    fittedLimits: FITTED_LIMITS.filter((limit) => given(limit) === undefined),
+    limits: completeLimits(
+      Object.fromEntries(LIMIT_NAMES.map((limit) => [limit, limits[LIMIT_KEYS[limit]]])) as Limits,
+    ),
+    fitsConnectionsToMemory: given("connectionsMax") === undefined,
     // Sound, because the entries come from the tables from which the type is derived.
   } as unknown as Config;
   checkPairs(config);

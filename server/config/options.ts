@@ -9,7 +9,7 @@ import { isIPv4, isIPv6 } from "node:net";
 import type { OptionSpec } from "../../client/cli/command.ts";
 import { parseDuration } from "../../client/protocol/duration.ts";
 import { TEXT_BYTES_MAX } from "../../client/protocol/limits.ts";
-import { LIMIT_NAMES, LIMIT_RULES, type Limits } from "../runtime/limits.ts";
+import { type ConfigurableLimit, LIMIT_NAMES, LIMIT_RULES } from "../runtime/limits.ts";
 import { LOG_LEVELS, type LogLevel } from "../runtime/log.ts";
 import { NAME_CLASSES_MAX, type NameClassRule, parseNameClasses } from "../observe/name_classes.ts";
 
@@ -192,7 +192,7 @@ const CONFIG: Option<string> = {
 /** The key of the option for each limit: a time is written with its unit, so its key has none. */
 export const LIMIT_KEYS = Object.fromEntries(
   LIMIT_NAMES.map((limit) => [limit, limit.replace(/Ms(?=(Max)?$)/, "")]),
-) as Readonly<Record<keyof Limits, string>>;
+) as Readonly<Record<ConfigurableLimit, string>>;
 
 /** The options of all limits, by their keys. */
 export const LIMIT_OPTIONS: Readonly<Record<string, Option<number>>> = Object.fromEntries(

@@ -15,10 +15,12 @@
  *
  * @module
  */
+import type { Fault } from "../../client/protocol/codes.ts";
 import type { Transport, TransportEvents } from "../../client/transport/transport.ts";
 import { SYSTEM_CLOCK } from "../runtime/clock.ts";
 import type { CloseCode, Conversation, Converse, Wire } from "../api/conversation.ts";
-import { Connection, type Connections } from "./connections.ts";
+import type { Connection, Connections } from "./connections.ts";
+import { Liveness } from "./liveness.ts";
 
 /** How long a client is served without a turn of the event loop, in milliseconds. */
 const BUSY_MS_MAX = 25;
@@ -33,7 +35,8 @@ export function joinInProcess(
   return { send: (text) => connection.ask(text), close: () => connection.leave() };
 }
 
-class InProcessConnection extends Connection implements Wire {
+class InProcessConnection implements Connection, Wire {
+  readonly liveness = new Liveness(this);
   readonly conversation: Conversation;
   readonly transport = "in-process";
   readonly peer = "this process";
@@ -46,11 +49,10 @@ class InProcessConnection extends Connection implements Wire {
   #isEnding = false;
 
   constructor(connections: Connections, converse: Converse, events: TransportEvents) {
-    super();
     this.#connections = connections;
     this.#events = events;
     this.conversation = converse(this);
-    connections.turn(() => connections.enter(this, connections.refusal));
+    connections.batch(() => connections.add(this));
   }
 
   /** Frames are delivered when the turn ends, so none waits for the client. */
@@ -62,34 +64,35 @@ class InProcessConnection extends Connection implements Wire {
   ask(frame: string): void {
     if (this.#isClosing) return;
     if (this.#asked.length === 0) {
-      void this.#pause().then(() => this.#connections.turn(() => this.#receive()));
+      void this.#pause().then(() => this.#connections.batch(() => this.#receive()));
     }
     this.#asked.push(frame);
   }
 
   /** Closes the connection for the client. */
   leave(): void {
-    queueMicrotask(() => this.#connections.turn(() => this.cut()));
+    queueMicrotask(() => this.#connections.batch(() => this.destroy()));
   }
 
   send(frame: string): void {
     if (this.#isClosing) return;
-    if (this.#written.length === 0) this.#connections.hasToSend(this);
+    if (this.#written.length === 0) this.#connections.requestFlush(this);
     this.#written.push(frame);
   }
 
-  async answer(work: () => void): Promise<void> {
-    await this.#connections.serve(this, work);
+  admit(account: string, isResume?: boolean): Fault | undefined {
+    return this.#connections.admit(this, account, isResume);
   }
 
-  inTurns(work: () => boolean): Promise<void> {
-    return this.#connections.serveAll(this, work);
+  async defer(work: () => void): Promise<void> {
+    await undefined;
+    this.#connections.batch(work);
   }
 
   close(_code: CloseCode): void {
     if (this.#isClosing) return;
     this.#isClosing = true;
-    this.#connections.hasToSend(this);
+    this.#connections.requestFlush(this);
   }
 
   closeLater(frame: string, code: CloseCode): void {
@@ -100,7 +103,7 @@ class InProcessConnection extends Connection implements Wire {
 
   flush(): void {
     this.#connections.commit();
-    this.pulse.hasWritten = true;
+    this.liveness.hasWritten = true;
     const written = this.#written;
     this.#written = [];
     if (written.length > 0) {
@@ -111,7 +114,7 @@ class InProcessConnection extends Connection implements Wire {
     if (this.#isClosing) this.#end();
   }
 
-  cut(): void {
+  destroy(): void {
     this.#isClosing = true;
     this.#written = [];
     this.#end();
@@ -141,19 +144,19 @@ class InProcessConnection extends Connection implements Wire {
       const { backlog } = this.conversation;
       if (backlog) {
         this.#asked = asked.slice(index);
-        return void backlog.then(() => this.#connections.turn(() => this.#receive()));
+        return void backlog.then(() => this.#connections.batch(() => this.#receive()));
       }
       this.conversation.receive(frame);
-      this.#connections.heard(this);
+      this.#connections.received(this);
     }
   }
 
   #end(): void {
     if (this.#isEnding) return;
     this.#isEnding = true;
-    this.#connections.leave(this);
+    this.#connections.beginClose(this);
     queueMicrotask(() => {
-      this.#connections.turn(() => this.#connections.gone(this));
+      this.#connections.batch(() => this.#connections.remove(this));
       this.#events.onClose(undefined);
     });
   }

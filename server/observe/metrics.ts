@@ -139,7 +139,7 @@ export const METRICS: readonly Metric[] = [
   ),
   counter(
     "slow_readers_cut_total",
-    "connections that were cut since too much waited to be read: outputBytesMax, unsentBytesMax",
+    "connections that were cut since too much waited to be read: outputBytesMax",
     ({ connections }) => connections.counts.slowReaders,
   ),
   {

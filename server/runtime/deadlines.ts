@@ -17,7 +17,7 @@ const SORTED_MAX = 1_024;
 /** How many steps of such work a turn does though it is late: the machine may have held it up. */
 export const STEPS_MIN = 4;
 /** How long work that can be interrupted may take in one turn, in milliseconds. */
-const WORK_MS = 3;
+export const WORK_BUDGET_MS = 3;
 /** When a turn is too long for any further step, in milliseconds: one may end thousands of locks. */
 const LONG_TURN_MS = 30;
 /** How long the work on one queue of files may take, in milliseconds: a turn may have several. */
@@ -219,14 +219,14 @@ export class Timers extends Heap<Task> {
     const due: Task[] = [];
     for (let task = this.takeDue(now); task; task = this.takeDue(now)) due.push(task);
     for (const task of due) {
-      this.#taskEndsMs = this.runningMs() + WORK_MS;
+      this.#taskEndsMs = this.runningMs() + WORK_BUDGET_MS;
       task.run(now);
     }
   }
 
   /** Whether a turn that began at `now`, or its present task, should leave the rest to a later turn. */
   isLate(now: number): boolean {
-    return this.runningMs() >= Math.max(now + WORK_MS, this.#taskEndsMs);
+    return this.runningMs() >= Math.max(now + WORK_BUDGET_MS, this.#taskEndsMs);
   }
 
   /** Whether it should do so even if it has taken only one step. */

@@ -1,7 +1,6 @@
 /**
- * Every limit of the server: all that clients can make grow is bounded here. The unit is in the name. Limits
- * on which client and server must agree are in `client/protocol/limits.ts`. Each limit here has a flag of the
- * same name (see `server/config/config.ts`).
+ * The limits on everything that clients can grow. Limits that client and server must agree on are in
+ * `client/protocol/limits.ts`.
  *
  * @module
  */
@@ -16,7 +15,7 @@ const COUNT_MAX = 2 ** 31 - 1;
 /** Longest `heartbeatMs`: with more, a client would notice a dead server only after days. */
 const HEARTBEAT_MS_MAX = 3_600_000;
 
-/** The rule for each limit; {@link checkLimits} adds the relations between them. */
+/** The limits that have a flag; {@link checkLimits} adds the relations between them. */
 export const LIMIT_RULES = {
   /** Open connections of all kinds; a further one is answered by `LIMIT` [P-61]. */
   connectionsMax: [10_000, 1, COUNT_MAX, "open connections; by default at most one for each MB of memory"],
@@ -28,40 +27,6 @@ export const LIMIT_RULES = {
   waitersPerSessionMax: [10_000, 1, COUNT_MAX, "waiting acquires of one session"],
   /** Acquires that wait for one name, of all sessions; a further one is answered by `QUEUE_FULL` [P-29]. */
   queueLengthMax: [20_000, 1, COUNT_MAX, "waiting acquires of one name"],
-  /** Watches of one session; a further one is answered by `LIMIT` [P-56]. */
-  watchesPerSessionMax: [16, 0, COUNT_MAX, "watches of one session"],
-  /** Longest frame that is accepted, in bytes with the line end; a longer one ends its connection [P-3]. */
-  // The least has room for a hello with two texts of 256 bytes as `\u` escapes (6 bytes a character).
-  frameBytesMax: [FRAME_BYTES_MAX_DEFAULT, 4_096, COUNT_MAX, "bytes of one frame, line end included"],
-  /**
-   * Bytes that may wait to be sent on one connection; a client that reads more slowly is disconnected [P-60].
-   */
-  // The least has room for an error with a full `blockedBy`, escaped as above.
-  outputBytesMax: [1_048_576, 65_536, COUNT_MAX, "bytes that wait to be sent on one connection"],
-  /** The same for all connections together; the client with most of them is disconnected [P-60]. */
-  unsentBytesMax: [
-    134_217_728,
-    65_536,
-    COUNT_MAX,
-    "bytes that wait to be sent on all connections; by default less below 4 GB",
-  ],
-  /** Lock files that stay open after their last release, so that the next acquire is fast; 0 = none. */
-  idleFilesMax: [1_024, 0, COUNT_MAX, "lock files kept open after release"],
-  /** How long a connection may stay without a hello, in milliseconds [P-12]. */
-  helloTimeoutMs: [10_000, 1, WAIT_MS_MAX, "time that a connection has for its hello"],
-  /**
-   * How long an HTTP connection from another host may be open without a request, in milliseconds; then it is
-   * closed.
-   */
-  requestTimeoutMs: [60_000, 1, WAIT_MS_MAX, "time that an HTTP connection may be without a request"],
-  /** Delay of the answer to a wrong access key, in milliseconds [P-80]. */
-  // At most 10 s: otherwise clients that guess access keys would keep many connections open.
-  refusalPauseMs: [500, 0, 10_000, "pause before a wrong access key is answered"],
-  /**
-   * How long a text connection without locks and without pending answers may be silent, in milliseconds; then
-   * it is closed [T-13].
-   */
-  textSilenceMs: [300_000, 1, WAIT_MS_MAX, "time that a text connection without a lock may be silent"],
   /**
    * Silence after which a peer is asked for a sign of life, in milliseconds; 0 = never. After three times
    * that it counts as dead [P-17].
@@ -72,25 +37,8 @@ export const LIMIT_RULES = {
    * shortened to it. 0 = no session does [P-15]. A longer minimum hold is answered by `LIMIT` [P-100].
    */
   graceMsMax: [3_600_000, 0, LIFE_MS_MAX, "time that a session can outlive its connection"],
-  /**
-   * Sessions without a connection; when there are this many, a hello that requests a grace is answered by
-   * `LIMIT` [P-15]. The same number of locks is kept for their minimum hold [P-100].
-   */
-  detachedSessionsMax: [10_000, 0, COUNT_MAX, "sessions without a connection; by default fewer below 4 GB"],
-  /** Most recent losses that a session with a grace remembers for its client [P-15]. */
-  lossesPerSessionMax: [100, 0, COUNT_MAX, "losses remembered for a session; by default fewer below 10 GB"],
   /** Locks and waits of HTTP clients, of all sessions; a further acquire is answered by `LIMIT` [H-20]. */
-  httpLocksMax: [10_000, 0, COUNT_MAX, "locks and waits of HTTP clients; by default fewer below 4 GB"],
-  /** Longest wait of an HTTP request, in milliseconds; a longer one is answered by `LIMIT` [H-7]. */
-  httpWaitMsMax: [600_000, 0, WAIT_MS_MAX, "longest wait that an HTTP request can ask for"],
-  /** Most recent idempotency keys that are remembered after their locks have ended; 0 = none [H-9]. */
-  idempotencyKeysMax: [10_000, 0, COUNT_MAX, "keys remembered of HTTP requests whose locks have ended"],
-  /** Event streams, including those that can be resumed; a further one is answered by `LIMIT` [H-20]. */
-  eventStreamsMax: [256, 0, COUNT_MAX, "streams of events"],
-  /** Most recent events that are remembered for a stream; a long one counts as several; 0 = none [H-16]. */
-  eventReplayMax: [256, 0, COUNT_MAX, "events remembered for a stream; by default fewer below 4 GB"],
-  /** How long a stream without a reader can be resumed, in milliseconds; 0 = not at all [H-16]. */
-  eventReplayMs: [10_000, 0, WAIT_MS_MAX, "time in which a stream of events can be gone on with"],
+  httpLocksMax: [10_000, 0, COUNT_MAX, "locks and waits of HTTP clients"],
   /**
    * How long holders may keep their locks after a drain has begun, in milliseconds; 0 = not at all [P-51].
    */
@@ -100,30 +48,66 @@ export const LIMIT_RULES = {
    * milliseconds.
    */
   etcdLeaseMs: [10_000, 2_000, HEARTBEAT_MS_MAX, "time that locks outlive the last word of etcd"],
-  /** Time limit for one call to etcd, in milliseconds; then another member is asked. */
-  etcdCallMs: [2_000, 100, 60_000, "time that one call to etcd may take"],
 } satisfies Record<string, LimitRule>;
 
+/** The limits without a flag. */
+const FIXED_LIMITS = {
+  /** Watches per session [P-56]. */
+  watchesPerSessionMax: 100,
+  /** Size of a frame, including its line terminator, and of an HTTP body [P-3]. */
+  frameBytesMax: FRAME_BYTES_MAX_DEFAULT,
+  /** The scale of the thresholds for a connection's unsent output [P-60]. */
+  outputBytesMax: 1_048_576,
+  /** Lock files kept open after their last release, to speed up the next acquire. */
+  idleFilesMax: 1_024,
+  /** Time for a new connection to send its hello [P-12], and for an HTTP body to arrive. */
+  helloTimeoutMs: 10_000,
+  /** Idle timeout of an HTTP connection. Longer than the 60 to 90 s of common proxies and client pools. */
+  requestTimeoutMs: 120_000,
+  /** Delay before a wrong access key is rejected [P-80]. */
+  refusalPauseMs: 500,
+  /** Idle timeout of a GoDistLock connection without locks or pending requests [T-13]. */
+  textSilenceMs: 300_000,
+  /** Disconnected sessions [P-15], and also locks kept for a minimum hold [P-100]. */
+  detachedSessionsMax: 10_000,
+  /** Lost locks that a session remembers for its next resume [P-15]. */
+  lossesPerSessionMax: 100,
+  /** Longest wait of an HTTP request [H-7]. */
+  httpWaitMsMax: 600_000,
+  /** Idempotency keys remembered after their locks were released [H-9]. */
+  idempotencyKeysMax: 10_000,
+  /** Event streams, including disconnected ones that can be resumed [H-20]. */
+  eventStreamsMax: 256,
+  /** Events buffered per stream for a resume [H-16]. */
+  eventReplayMax: 256,
+  /** How long a disconnected event stream can be resumed [H-16]. */
+  eventReplayMs: 10_000,
+  /** Timeout of one etcd call, after which another member is tried. */
+  etcdCallMs: 2_000,
+};
+
+export type ConfigurableLimit = keyof typeof LIMIT_RULES;
+
 /** The limits of one daemon. */
-export type Limits = { readonly [L in keyof typeof LIMIT_RULES]: number };
+export type Limits = { readonly [L in ConfigurableLimit | keyof typeof FIXED_LIMITS]: number };
 
-/** Pairs of which the first must not exceed the second. */
-const RISING: readonly (readonly [low: keyof Limits, high: keyof Limits])[] = [
-  // The answer to a hello promises this many waits, and all of them may be for one name.
-  ["waitersPerSessionMax", "queueLengthMax"],
-  // Answers repeat names and texts of a frame, so the output limit must not be smaller.
-  ["frameBytesMax", "outputBytesMax"],
-  ["outputBytesMax", "unsentBytesMax"],
-  // A call that hangs must leave time to ask another member.
-  ["etcdCallMs", "etcdLeaseMs"],
-];
+/** Adds the limits without a flag. Three of them grow when a related flag is raised. */
+export function completeLimits(configured: Pick<Limits, ConfigurableLimit>): Limits {
+  return {
+    ...configured,
+    ...FIXED_LIMITS,
+    detachedSessionsMax: Math.max(FIXED_LIMITS.detachedSessionsMax, configured.connectionsMax),
+    idempotencyKeysMax: Math.max(FIXED_LIMITS.idempotencyKeysMax, configured.httpLocksMax),
+    etcdCallMs: Math.max(FIXED_LIMITS.etcdCallMs, Math.floor(configured.etcdLeaseMs / 5)),
+  };
+}
 
-/** The names of all limits, in the order of their documentation. */
-export const LIMIT_NAMES = Object.keys(LIMIT_RULES) as readonly (keyof Limits)[];
+/** The names of the limits that have a flag, in the order of their documentation. */
+export const LIMIT_NAMES = Object.keys(LIMIT_RULES) as readonly ConfigurableLimit[];
 
 /** The defaults. */
 export const DEFAULT_LIMITS: Limits = Object.freeze(
-  Object.fromEntries(LIMIT_NAMES.map((name) => [name, LIMIT_RULES[name][0]])) as Limits,
+  completeLimits(Object.fromEntries(LIMIT_NAMES.map((name) => [name, LIMIT_RULES[name][0]])) as Limits),
 );
 
 /** Limits that contradict each other, or that this machine cannot provide. Its message says which. */
@@ -144,7 +128,7 @@ export class LimitsError extends Error {
  */
 export function checkLimits(
   limits: Limits,
-  nameOf: (limit: keyof Limits) => string = (limit) => limit,
+  nameOf: (limit: ConfigurableLimit) => string = (limit) => limit,
 ): void {
   for (const limit of LIMIT_NAMES) {
     const value = limits[limit];
@@ -154,11 +138,11 @@ export function checkLimits(
       `Cannot set ${nameOf(limit)} to ${value}: want an integer from ${least} to ${most}`,
     );
   }
-  for (const [low, high] of RISING) {
-    if (limits[low] <= limits[high]) continue;
-    const state = `want at least ${nameOf(low)}, which is ${limits[low]}`;
-    throw new LimitsError(`Cannot set ${nameOf(high)} to ${limits[high]}: ${state}`);
-  }
+  // The hello response promises a session this many waits, and they may all be for one name.
+  const { queueLengthMax, waitersPerSessionMax } = limits;
+  if (queueLengthMax >= waitersPerSessionMax) return;
+  const state = `want at least ${nameOf("waitersPerSessionMax")}, which is ${waitersPerSessionMax}`;
+  throw new LimitsError(`Cannot set ${nameOf("queueLengthMax")} to ${queueLengthMax}: ${state}`);
 }
 
 /** The numbers of file descriptors for connections and for lock files. */
@@ -175,7 +159,6 @@ export const RESERVED_DESCRIPTORS = 48;
 /**
  * Returns how many connections are accepted above a limit of connections. So health checks work, locks can be
  * renewed and released, and others are told why they are refused, when the daemon or an address is full.
- * As many closed ones may keep a descriptor even then, see `server/net/orphans.ts`.
  */
 export function spareConnections(limit: number): number {
   return 16 + Math.floor(limit / 20);
@@ -249,31 +232,13 @@ export function memoryLimit(read: (path: string) => string | undefined): number 
   return Math.min(...[hostBytes, ...paths.map((path) => Number(read(path)))].filter((bytes) => bytes > 0));
 }
 
-/**
- * The limits whose defaults follow the memory, with the MB from which they are whole; below that they are
- * lowered in proportion. A hostile connection takes 300 KB with messages that it does not finish, an unsent
- * byte up to 8 with its garbage, a session 12 KB with its watches, and 20 KB more with 100 losses.
- */
-const WHOLE_FROM_MB = {
-  connectionsMax: 10_000,
-  unsentBytesMax: 4_096,
-  detachedSessionsMax: 4_096,
-  lossesPerSessionMax: 10_240,
-  httpLocksMax: 4_096,
-  eventReplayMax: 4_096,
-};
-export type FittedLimit = keyof typeof WHOLE_FROM_MB;
-export const FITTED_LIMITS = Object.keys(WHOLE_FROM_MB) as readonly FittedLimit[];
-
-/** Lowers the limits `fitted` to what there is memory for. */
-export function fitLimits(limits: Limits, fitted: readonly FittedLimit[], memoryBytes: number): Limits {
-  const lowered = { ...limits };
-  for (const name of fitted) {
-    const fits = Math.ceil(DEFAULT_LIMITS[name] * (memoryBytes / 2 ** 20) / WHOLE_FROM_MB[name]);
-    lowered[name] = Math.min(limits[name], fits);
-  }
-  return { ...lowered, unsentBytesMax: Math.max(lowered.unsentBytesMax, limits.outputBytesMax) };
+/** Returns the default connection limit for this much memory: a slow reader buffers about `outputBytesMax`. */
+export function defaultConnectionsMax(memoryBytes: number): number {
+  return Math.min(DEFAULT_LIMITS.connectionsMax, Math.ceil(memoryBytes / DEFAULT_LIMITS.outputBytesMax));
 }
+
+/** An HTTP or WebSocket connection has the client's socket and both ends of the inner connection. */
+export const DESCRIPTORS_PER_CONNECTION = 3;
 
 /** Fewest connections and fewest lock files with which a daemon is useful. */
 export const DESCRIPTORS_LEAST = 16;
@@ -292,13 +257,13 @@ export const DESCRIPTORS_LEAST = 16;
  * import { deepEqual } from "node:assert/strict";
  * import { DEFAULT_LIMITS } from "./limits.ts";
  *
- * deepEqual(planDescriptors(1_024, DEFAULT_LIMITS), { connectionsMax: 472, lockFilesMax: 426 });
- * deepEqual(planDescriptors(100_000, DEFAULT_LIMITS), { connectionsMax: 10_000, lockFilesMax: 88_920 });
+ * deepEqual(planDescriptors(1_024, DEFAULT_LIMITS), { connectionsMax: 154, lockFilesMax: 445 });
+ * deepEqual(planDescriptors(100_000, DEFAULT_LIMITS), { connectionsMax: 10_000, lockFilesMax: 68_404 });
  * ```
  */
 export function planDescriptors(softLimit: number, limits: Pick<Limits, "connectionsMax">): DescriptorPlan {
-  const reserved = RESERVED_DESCRIPTORS + 2 * spareConnections(0);
-  const needed = reserved + 2 * DESCRIPTORS_LEAST;
+  const reserved = RESERVED_DESCRIPTORS + DESCRIPTORS_PER_CONNECTION * spareConnections(0);
+  const needed = reserved + 2 * DESCRIPTORS_PER_CONNECTION * DESCRIPTORS_LEAST;
   // This form refuses NaN as well.
   if (!(softLimit >= needed)) {
     throw new LimitsError(
@@ -306,8 +271,12 @@ export function planDescriptors(softLimit: number, limits: Pick<Limits, "connect
     );
   }
   const all = Math.min(Math.floor(softLimit), COUNT_MAX);
-  const connectionsMax = Math.min(limits.connectionsMax, Math.floor((all - reserved) / 2));
-  const lockFilesMax = all - RESERVED_DESCRIPTORS - connectionsMax - 2 * spareConnections(connectionsMax);
+  const connectionsMax = Math.min(
+    limits.connectionsMax,
+    Math.floor((all - reserved) / 2 / DESCRIPTORS_PER_CONNECTION),
+  );
+  const sockets = DESCRIPTORS_PER_CONNECTION * (connectionsMax + spareConnections(connectionsMax));
+  const lockFilesMax = all - RESERVED_DESCRIPTORS - sockets;
   return { connectionsMax, lockFilesMax };
 }
 

@@ -48,13 +48,6 @@ export interface LockTerms {
   readonly isJudged: boolean;
 }
 
-/** What counts for the limits on connections: a connection, or the room that is kept for a resume [P-61]. */
-export interface Seat {
-  readonly peer: string;
-  /** Gives kept room back. Idempotent. */
-  free?(): void;
-}
-
 /** See the table of `sessions.ts`. */
 export type SessionStage = "open" | "detached" | "ended";
 
@@ -108,8 +101,6 @@ export class Session implements Timed {
   heapIndex = -1;
   /** The id of the hello that last resumed it, 0 before the first. */
   lastAttempt: number;
-  /** What a connection that resumes it takes over. */
-  seat: Seat | undefined;
   #lastReleaseAll = 0;
   readonly #sessions: Sessions;
 

@@ -667,8 +667,7 @@ export class Sessions {
     this.#sessions.delete(session.id);
     this.#disarm(session);
     session.stage = "ended";
-    session.seat?.free?.();
-    session.listener = session.seat = undefined;
+    session.listener = undefined;
     session.releasing?.end();
     session.releasing = undefined;
     this.observer?.ended(session.id, this.clock.now(), livesOn);

@@ -13,6 +13,7 @@
  */
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
+import { withLimits } from "../support/limits.ts";
 import { RestPeer } from "../support/rest_peer.ts";
 import { readVectors } from "./vectors.ts";
 
@@ -22,6 +23,8 @@ export interface HttpVector {
   readonly name: string;
   /** Of the daemon. */
   readonly flags?: readonly string[];
+  /** Overrides for limits that have no flag. */
+  readonly limits?: Readonly<Record<string, number>>;
   readonly steps: readonly string[];
 }
 
@@ -30,9 +33,9 @@ export function testHttpScenarios(file: string): void {
   for (const vector of readVectors<HttpVector>(file)) Deno.test(vector.name, () => playScenario(vector));
 }
 
-async function playScenario({ flags = [], steps }: HttpVector): Promise<void> {
+async function playScenario({ flags = [], limits, steps }: HttpVector): Promise<void> {
   using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path, flags);
+  await using daemon = await startDaemon(directory.path, [...flags, withLimits(limits)]);
   const peer = new RestPeer(daemon);
   const known = new Map<string, string>();
   for (const step of steps) {

@@ -7,6 +7,7 @@ import { eventually, within } from "../support/eventually.ts";
 import { OPCODE, RawWebSocket, webSocketBytes } from "../support/raw_web_socket.ts";
 import { writeAccessKeys } from "../support/access_keys.ts";
 import { joinBytes, readVectors } from "./vectors.ts";
+import { withLimit } from "../support/limits.ts";
 
 interface GobVector {
   readonly kind: "requests" | "answers";
@@ -203,7 +204,11 @@ for (
     using files = temporaryDirectory();
     const path = `${files.path}/access-keys`;
     writeAccessKeys(path, rules as Record<string, string>);
-    await using daemon = await startDaemon(directory.path, ["--access-keys", path, "--refusal-pause", "1ms"]);
+    await using daemon = await startDaemon(directory.path, [
+      "--access-keys",
+      path,
+      withLimit("refusalPauseMs", 1),
+    ]);
     using socket = await Deno.connect({ port: daemon.tcpPort });
     await socket.write(bytesOf(SESSION));
     const wanted = sessionAnswers();
@@ -227,7 +232,7 @@ for (
     using files = temporaryDirectory();
     const path = `${files.path}/access-keys`;
     writeAccessKeys(path, { app: "acquire:*" });
-    const flags = ["--access-keys", path, "--refusal-pause", "1ms", "--hello-timeout", "200ms"];
+    const flags = ["--access-keys", path, withLimit("refusalPauseMs", 1), withLimit("helloTimeoutMs", 200)];
     await using daemon = await startDaemon(directory.path, flags);
     using socket = await Deno.connect({ port: daemon.tcpPort });
     await socket.write(sent);

@@ -7,6 +7,7 @@ import { lockedFiles } from "../support/kernel_locks.ts";
 import { connectRaw } from "../support/raw_peer.ts";
 import { OPCODE, RawWebSocket, webSocketBytes } from "../support/raw_web_socket.ts";
 import { testScenarios } from "./scenario.ts";
+import { withLimit } from "../support/limits.ts";
 
 testScenarios("legacy_json.json");
 
@@ -45,10 +46,8 @@ Deno.test("[L-1] the path is spoken to by WebSockets only", async () => {
 Deno.test("[L-1] a peer may be silent as long as it likes, and say nothing at first", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path, [
-    "--hello-timeout",
-    "50ms",
-    "--text-silence",
-    "50ms",
+    withLimit("helloTimeoutMs", 50),
+    withLimit("textSilenceMs", 50),
   ]);
   using peer = await connectTo(daemon);
   using stranger = await RawWebSocket.connect(daemon);
@@ -59,7 +58,11 @@ Deno.test("[L-1] a peer may be silent as long as it likes, and say nothing at fi
 
 Deno.test("[L-10] a peer that works for long, and answers no ping, has its lock afterwards", async () => {
   using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path, ["--heartbeat", "200ms", "--request-timeout", "1s"]);
+  await using daemon = await startDaemon(directory.path, [
+    "--heartbeat",
+    "200ms",
+    withLimit("requestTimeoutMs", 1_000),
+  ]);
   using peer = await connectTo(daemon);
   equal((await ask(peer, COMMAND.acquire, "a")).Result, RESULT.success);
   await using native = await connectRaw(daemon, "tcp");
@@ -72,7 +75,11 @@ Deno.test("[L-10] a peer that works for long, and answers no ping, has its lock 
 
 Deno.test("a native peer that is silent on a WebSocket has its lock for as long as --heartbeat allows", async () => {
   using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path, ["--heartbeat", "1m", "--request-timeout", "1s"]);
+  await using daemon = await startDaemon(directory.path, [
+    "--heartbeat",
+    "1m",
+    withLimit("requestTimeoutMs", 1_000),
+  ]);
   using peer = await RawWebSocket.connect(daemon, "/v1/ws");
   const isDone = async (request: object) => {
     await peer.say(JSON.stringify(request));

@@ -3,6 +3,7 @@ import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { eventually } from "../support/eventually.ts";
 import { detached, graceful, resumed } from "../support/graceful.ts";
 import { rule } from "../support/stage.ts";
+import { withLimit } from "../support/limits.ts";
 
 rule("[P-15] hello gives a grace and a secret, but no more grace than there is", async ({ connect }) => {
   const { hello } = await graceful(connect, 60_000);
@@ -125,7 +126,7 @@ rule("[P-15] a session that holds nothing ends with its grace as well", async ({
     return sessions.length === 1;
   });
   // No other deadline wakes the daemon.
-}, ["--hello-timeout", "1h", "--heartbeat", "0ms"]);
+}, [withLimit("helloTimeoutMs", 3_600_000), "--heartbeat", "0ms"]);
 
 rule(
   "[P-15] unknown sessions and wrong secrets are refused in the same words, and nothing changes",
@@ -184,7 +185,7 @@ rule(
     await detached(watcher, two.hello.session, 200);
     equal((await resumed(connect, one.resume)).hello.resumed, true);
   },
-  ["--detached-sessions-max", "1"],
+  [withLimit("detachedSessionsMax", 1)],
 );
 
 rule("[P-16] [P-54] a resume takes over from a connection that seems to be open", async ({ connect }) => {

@@ -1,6 +1,7 @@
 // The rules of docs/protocol.md that a server keeps, over both transports, against a real daemon.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { rule } from "../support/stage.ts";
+import { withLimit } from "../support/limits.ts";
 
 rule("[P-10] hello opens a session and tells version, guarantee and limits", async ({ connect }) => {
   const peer = await connect({ hello: false });
@@ -53,7 +54,7 @@ rule("[P-12] a connection without hello is told TIMEOUT and closed", async ({ co
   const peer = await connect({ hello: false });
   equal((await peer.hear()).error.code, "TIMEOUT");
   equal(await peer.hear(), undefined);
-}, ["--hello-timeout", "50ms"]);
+}, [withLimit("helloTimeoutMs", 50)]);
 
 rule(
   "[P-13] the end of a connection releases its locks and withdraws its waits at once",

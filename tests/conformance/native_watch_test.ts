@@ -4,6 +4,7 @@ import { within } from "../support/eventually.ts";
 import { graceful, resumed } from "../support/graceful.ts";
 import type { RawMessage, RawPeer } from "../support/raw_peer.ts";
 import { rule } from "../support/stage.ts";
+import { withLimit } from "../support/limits.ts";
 
 /** The next pushes of a watch, in short: what happened, to which name, to which request of whom. */
 async function events(peer: RawPeer, count: number): Promise<string[]> {
@@ -84,7 +85,7 @@ rule(
     await watcher.ask({ id: 11, op: "cancel", request: 9 });
     equal((await watcher.ask({ id: 12, op: "watch", prefix: "y" })).ok, true);
   },
-  ["--watches-per-session-max", "2"],
+  [withLimit("watchesPerSessionMax", 2)],
 );
 
 rule(
@@ -114,7 +115,7 @@ rule(
     const after: RawMessage = await within("the event after", watcher.hear());
     deepEqual([after.seq, after.event, after.name], [seq + 1, "granted", "after"]);
   },
-  ["--output-bytes-max", "65536"],
+  [withLimit("outputBytesMax", 65_536)],
 );
 
 rule("[P-87] an answer comes after the events that led to it", async ({ connect }) => {

@@ -5,6 +5,7 @@ import { eventually, within } from "../support/eventually.ts";
 import { readToEnd } from "../support/hostile_input.ts";
 import { connectRaw } from "../support/raw_peer.ts";
 import { type RestOptions, RestPeer } from "../support/rest_peer.ts";
+import { withLimit } from "../support/limits.ts";
 
 type Daemon = Awaited<ReturnType<typeof startDaemon>>;
 
@@ -188,7 +189,7 @@ testRest(
     await using events = await openEvents(peer, "?prefix=a", after(own.replace(/\d+$/, "1")));
     deepEqual([await events.happening(), await events.happening()], ["granted a2", "granted a3"]);
   },
-  ["--event-replay-max", "2"],
+  [withLimit("eventReplayMax", 2)],
 );
 
 testRest("[H-16] a long event counts as several for eventReplayMax", async (peer) => {
@@ -202,7 +203,7 @@ testRest("[H-16] a long event counts as several for eventReplayMax", async (peer
     await using events = await openEvents(peer, "", after(own.replace(/\d+$/, seq)));
     equal(await events.happening(), told);
   }
-}, ["--event-replay-max", "3"]);
+}, [withLimit("eventReplayMax", 3)]);
 
 testRest("[H-16] nothing is remembered for longer than eventReplayMs", async (peer) => {
   let last = "";
@@ -216,7 +217,7 @@ testRest("[H-16] nothing is remembered for longer than eventReplayMs", async (pe
   });
   await using events = await openEvents(peer, "", after(last));
   equal(await events.happening(), "resync");
-}, ["--event-replay", "20ms"]);
+}, [withLimit("eventReplayMs", 20)]);
 
 testRest(
   "[H-7] [H-16] clients that leave right after their requests leave nothing behind",
@@ -237,7 +238,7 @@ testRest(
       return body.sessions.length === 0;
     });
   },
-  ["--event-replay", "0ms"],
+  [withLimit("eventReplayMs", 0)],
 );
 
 testRest("[H-17] a silent stream has a comment now and then", async (peer) => {
@@ -266,7 +267,7 @@ testRest("[H-17] a client that reads slowly is told of a gap, and costs no memor
     isOver = (await slow.happening()).startsWith("granted a-end");
   }
   await slow[Symbol.asyncDispose]();
-}, ["--output-bytes-max", "65536"]);
+}, [withLimit("outputBytesMax", 65_536)]);
 
 testRest(
   "[H-17] [I-11] a resumed stream leaves nothing behind for a reader that is behind",
@@ -298,7 +299,7 @@ testRest("[H-17] a long past is not told again: a resync stands for the rest", a
   await using again = await openEvents(peer, "", after(lastId));
   let told = 0;
   while (await again.happening() !== "resync") ok(++told < 100);
-}, ["--output-bytes-max", "65536"]);
+}, [withLimit("outputBytesMax", 65_536)]);
 
 testRest("[H-17] a client that does not read at all is cut", async (peer, daemon) => {
   using deaf = await Deno.connect({ port: daemon.httpPort });
@@ -315,7 +316,7 @@ testRest("[H-17] a client that does not read at all is cut", async (peer, daemon
     }
     return await count() === 1;
   }, 30_000);
-}, ["--output-bytes-max", "65536", "--heartbeat", "20ms", "--event-replay", "0ms"]);
+}, [withLimit("outputBytesMax", 65_536), "--heartbeat", "20ms", withLimit("eventReplayMs", 0)]);
 
 testRest(
   "[H-18] a daemon that leaves says so and ends its streams, a kick says why",
@@ -363,7 +364,7 @@ testRest("[H-20] of streams, those that nobody reads make room for one that is r
   equal((await peer.ask("GET /v1/events", after(last))).status, 429);
   await peer.acquire({ name: "a" });
   deepEqual([await one.happening(), await two.happening()], ["granted a", "granted a"]);
-}, ["--event-streams-max", "2"]);
+}, [withLimit("eventStreamsMax", 2)]);
 
 testRest(
   "[H-20] of many streams that are asked for at once, each begins or is refused",
@@ -384,5 +385,5 @@ testRest(
     }));
     deepEqual(ends.filter((end) => end !== "LIMIT"), ["retry:", "retry:"]);
   },
-  ["--event-streams-max", "2"],
+  [withLimit("eventStreamsMax", 2)],
 );

@@ -5,6 +5,7 @@ import { problemAnswer, STATUS_OF } from "../../server/api/rest/problem.ts";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { within } from "../support/eventually.ts";
 import { type RestOptions, RestPeer } from "../support/rest_peer.ts";
+import { withLimit } from "../support/limits.ts";
 
 type Daemon = Awaited<ReturnType<typeof startDaemon>>;
 
@@ -95,7 +96,7 @@ testRest("[H-1] a body is JSON and says so, and is as long as a frame at most", 
     equal(answer.status, status, JSON.stringify([options.headers, answer.body]));
     equal(answer.headers.get("cache-control"), "no-store");
   }
-}, ["--frame-bytes-max", "4096"]);
+}, [withLimit("frameBytesMax", 4_096)]);
 
 testRest("[H-1] a request with more than 100 headers is refused", async (peer) => {
   const headersOf = (count: number) => {
@@ -123,12 +124,12 @@ const HEAD = "POST /v1/locks HTTP/1.1\r\nhost: localhost\r\ncontent-type: applic
 
 testRest("[H-1] a body that does not come is not waited for", async (_peer, daemon) => {
   match(await sayRaw(daemon, `${HEAD}content-length: 12\r\n\r\n{"na`), /^HTTP\/1.1 408 /);
-}, ["--hello-timeout", "50ms"]);
+}, [withLimit("helloTimeoutMs", 50)]);
 
 testRest("[H-1] a body that does not say how long it is ends where it is too long", async (_peer, daemon) => {
   const chunks = `1000\r\n${" ".repeat(4_096)}\r\n`.repeat(2);
   match(await sayRaw(daemon, `${HEAD}transfer-encoding: chunked\r\n\r\n${chunks}`), /^HTTP\/1.1 413 /);
-}, ["--frame-bytes-max", "4096"]);
+}, [withLimit("frameBytesMax", 4_096)]);
 
 Deno.test("[H-2] every code has the status of the table, and a problem document", () => {
   const statuses: Record<ErrorCode, number> = {

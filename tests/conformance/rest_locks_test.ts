@@ -4,6 +4,7 @@ import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 import { connectRaw } from "../support/raw_peer.ts";
 import { type RestAnswer, RestPeer } from "../support/rest_peer.ts";
+import { withLimit } from "../support/limits.ts";
 
 type Daemon = Awaited<ReturnType<typeof startDaemon>>;
 
@@ -136,7 +137,7 @@ testRest("[H-7] a wait is not longer than httpWaitMsMax", async (peer) => {
     deepEqual(codeOf(refused), [400, "BAD_REQUEST"], "to try the same again is no use");
     match(refused.body.detail, /httpWaitMsMax/);
   }
-}, ["--http-wait-max", "50ms"]);
+}, [withLimit("httpWaitMsMax", 50)]);
 
 testRest("[H-7] a client that goes away leaves no waiter behind", async (peer) => {
   const grant = await peer.acquire({ name: "a" });

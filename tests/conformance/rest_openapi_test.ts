@@ -16,6 +16,7 @@ import {
   type RestOptions,
   RestPeer,
 } from "../support/rest_peer.ts";
+import { withLimit } from "../support/limits.ts";
 
 // A copy that went through JSON, as programs get it.
 const DOCUMENT: RestBody = JSON.parse(JSON.stringify(openApiDocument()));
@@ -125,10 +126,8 @@ class Answers {
 Deno.test("[H-19] what the daemon answers has the shapes and the statuses of the document", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path, [
-    "--http-wait-max",
-    "1m",
-    "--frame-bytes-max",
-    "4096",
+    withLimit("httpWaitMsMax", 60_000),
+    withLimit("frameBytesMax", 4_096),
   ]);
   const peer = new RestPeer(daemon);
   const answers = new Answers(peer);

@@ -7,6 +7,7 @@ import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { connectRaw } from "../support/raw_peer.ts";
 import { type RestAnswer, RestPeer } from "../support/rest_peer.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
+import { withLimit } from "../support/limits.ts";
 
 type Daemon = Awaited<ReturnType<typeof startDaemon>>;
 
@@ -125,7 +126,7 @@ testRest("[H-9] the keys of locks that have ended are forgotten, the oldest firs
     (await peer.ask("POST /v1/locks", { headers: { "idempotency-key": "c" }, body: { name: "c" } })).status,
     404,
   );
-}, ["--idempotency-keys-max", "2"]);
+}, [withLimit("idempotencyKeysMax", 2)]);
 
 testRest(
   "[H-10] locks of one session share their key and their owner, and circles are found",
@@ -325,7 +326,7 @@ Deno.test("[H-30] one caller has its share of locks and streams over HTTP, and a
   using directory = temporaryDirectory();
   const tokens = `${directory.path}/access-keys`;
   writeAccessKeys(tokens, { eve: "read:* acquire:*", ana: "read:* acquire:*" });
-  const flags = ["--access-keys", tokens, "--http-locks-max", "8", "--event-streams-max", "8"];
+  const flags = ["--access-keys", tokens, "--http-locks-max", "8", withLimit("eventStreamsMax", 8)];
   await using daemon = await startDaemon(directory.path, flags);
   const peer = new RestPeer(daemon);
   await using streams = new AsyncDisposableStack();
@@ -397,7 +398,7 @@ Deno.test("[H-30] who is refused a stream ends none of another caller that is ab
   using directory = temporaryDirectory();
   const tokens = `${directory.path}/access-keys`;
   writeAccessKeys(tokens, { eve: "read:*", ana: "read:*", bob: "acquire:*" });
-  const flags = ["--access-keys", tokens, "--event-streams-max", "8"];
+  const flags = ["--access-keys", tokens, withLimit("eventStreamsMax", 8)];
   await using daemon = await startDaemon(directory.path, flags);
   const peer = new RestPeer(daemon);
   await using streams = new AsyncDisposableStack();

@@ -4,6 +4,7 @@ import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 import { type RestAnswer, type RestBody, type RestOptions, RestPeer } from "../support/rest_peer.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
+import { withLimit } from "../support/limits.ts";
 
 interface Guarded {
   readonly port: number;
@@ -26,7 +27,7 @@ function guarded(name: string, play: (stage: Guarded) => Promise<void>, flags: r
     using files = temporaryDirectory();
     const path = `${files.path}/access-keys`;
     writeAccessKeys(path, RULES);
-    const own = ["--access-keys", path, "--refusal-pause", "1ms"];
+    const own = ["--access-keys", path, withLimit("refusalPauseMs", 1)];
     await using daemon = await startDaemon(directory.path, [...own, ...flags]);
     const peer = new RestPeer(daemon);
     const headersOf = (subject?: string): Record<string, string> =>

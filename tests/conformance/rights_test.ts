@@ -5,6 +5,7 @@ import { type Place, startDaemon, temporaryDirectory } from "../support/daemon.t
 import { eventually } from "../support/eventually.ts";
 import { connectRaw, type RawMessage, type RawPeer, TRANSPORTS } from "../support/raw_peer.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
+import { withLimit } from "../support/limits.ts";
 
 interface Guarded {
   readonly place: Place;
@@ -36,8 +37,7 @@ function guarded(
       await using daemon = await startDaemon(directory.path, [
         "--access-keys",
         path,
-        "--refusal-pause",
-        "5ms",
+        withLimit("refusalPauseMs", 5),
       ]);
       await using peers = new AsyncDisposableStack();
       await play({

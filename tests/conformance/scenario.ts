@@ -26,6 +26,7 @@ import { ForeignLocker, hasPython } from "../support/foreign_locker.ts";
 import { writeAccessKeys } from "../support/access_keys.ts";
 import { OPCODE, RawWebSocket, webSocketBytes } from "../support/raw_web_socket.ts";
 import { joinBytes, type Part, readVectors } from "./vectors.ts";
+import { withLimit, withLimits } from "../support/limits.ts";
 
 /** One scenario. */
 export interface ScenarioVector {
@@ -33,6 +34,8 @@ export interface ScenarioVector {
   readonly name: string;
   /** Of the daemon. */
   readonly flags?: readonly string[];
+  /** Overrides for limits that have no flag. */
+  readonly limits?: Readonly<Record<string, number>>;
   /**
    * Of its file of access keys: rules by subject. A subject's access key is its name and as many x as make 32
    * characters; anonymous needs none.
@@ -63,14 +66,15 @@ export function testScenarios(file: string): void {
 }
 
 async function playScenario(vector: ScenarioVector, feed: Feed): Promise<void> {
-  const { flags = [], accessKeys, steps } = vector;
+  const { flags = [], limits, accessKeys, steps } = vector;
   using directory = temporaryDirectory();
   using files = temporaryDirectory();
   const accessKeysFile = `${files.path}/access-keys`;
   if (accessKeys) writeAccessKeys(accessKeysFile, accessKeys);
   await using daemon = await startDaemon(directory.path, [
     ...flags,
-    ...(accessKeys ? ["--access-keys", accessKeysFile, "--refusal-pause", "1ms"] : []),
+    withLimits(limits),
+    ...(accessKeys ? ["--access-keys", accessKeysFile, withLimit("refusalPauseMs", 1)] : []),
   ]);
   await using players = new AsyncDisposableStack();
   const peers = new Map<string, Peer>();

@@ -6,6 +6,7 @@ import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
 import { rawHttp } from "../support/raw_http.ts";
 import { RestPeer } from "../support/rest_peer.ts";
+import { withLimit } from "../support/limits.ts";
 
 const APPLY = {
   ID: "84dbd12c-b3b8-ca40-c278-2dabdf3eefeb",
@@ -163,7 +164,11 @@ Deno.test("[H-53] [H-54] the password is the access key, and a lock of others wa
     tim: "acquire:terraform/*",
   });
   const audited: string[] = [];
-  await using daemon = await startDaemon(directory.path, ["--access-keys", path, "--refusal-pause", "1ms"], {
+  await using daemon = await startDaemon(directory.path, [
+    "--access-keys",
+    path,
+    withLimit("refusalPauseMs", 1),
+  ], {
     audit: {
       counts: { written: 0, failed: 0 },
       record: (event, { subject, name } = {}) => void audited.push(`${event} ${subject} ${name}`),

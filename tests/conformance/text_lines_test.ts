@@ -9,6 +9,7 @@ import { input, overTcp } from "../support/hostile_input.ts";
 import { randomFrom } from "../support/random.ts";
 import { LinePeer, testScenarios } from "./scenario.ts";
 import { runsOf } from "../support/short_run.ts";
+import { withLimit } from "../support/limits.ts";
 
 testScenarios("text_lines.json");
 
@@ -33,7 +34,11 @@ Deno.test("[T-17] an access key that is taken out after its AUTH opens no sessio
   using files = temporaryDirectory();
   const path = `${files.path}/access-keys`;
   writeAccessKeys(path, { alice: "read:*" });
-  await using daemon = await startDaemon(directory.path, ["--access-keys", path, "--refusal-pause", "5ms"]);
+  await using daemon = await startDaemon(directory.path, [
+    "--access-keys",
+    path,
+    withLimit("refusalPauseMs", 5),
+  ]);
   using peer = new LinePeer(await Deno.connect({ port: daemon.tcpPort }));
   await peer.say(peer.encode(`AUTH ${testAccessKey("alice")} 1`), "whole");
   deepEqual(await peer.hear(), "OK 1 alice");

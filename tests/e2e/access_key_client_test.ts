@@ -5,13 +5,18 @@ import { runCommand, startCommand } from "../support/command.ts";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
+import { withLimit } from "../support/limits.ts";
 
 Deno.test("[P-80] [P-84] a client locks with its access key, hears why it may not, and that it was sent away", async () => {
   using directory = temporaryDirectory();
   using files = temporaryDirectory();
   const path = `${files.path}/access-keys`;
   writeAccessKeys(path, { alice: "read,acquire:a/*", bob: "read,acquire:*" });
-  await using daemon = await startDaemon(directory.path, ["--access-keys", path, "--refusal-pause", "1ms"]);
+  await using daemon = await startDaemon(directory.path, [
+    "--access-keys",
+    path,
+    withLimit("refusalPauseMs", 1),
+  ]);
   for (const url of [daemon.url, daemon.webSocketUrl]) {
     for (const accessKey of [undefined, testAccessKey("eve")]) {
       await rejects(connect(url, { accessKey }), (error) => {
@@ -63,7 +68,11 @@ Deno.test("commands that wait say that their access key is refused, whatever -E 
   const [path, keyFile] = [`${files.path}/access-keys`, `${files.path}/key`];
   writeAccessKeys(path, { alice: "read,acquire:*", bob: "read,acquire:*" });
   Deno.writeTextFileSync(keyFile, testAccessKey("alice"));
-  await using daemon = await startDaemon(directory.path, ["--access-keys", path, "--refusal-pause", "1ms"]);
+  await using daemon = await startDaemon(directory.path, [
+    "--access-keys",
+    path,
+    withLimit("refusalPauseMs", 1),
+  ]);
   await using holder = await connect(daemon.url, { accessKey: testAccessKey("bob") });
   await holder.acquire("a");
   const start = (...words: string[]) =>
@@ -111,7 +120,11 @@ Deno.test("[P-84] a client whose access key is changed under it comes back with 
   using files = temporaryDirectory();
   const path = `${files.path}/access-keys`;
   writeAccessKeys(path, { old: "acquire:*" });
-  await using daemon = await startDaemon(directory.path, ["--access-keys", path, "--refusal-pause", "1ms"]);
+  await using daemon = await startDaemon(directory.path, [
+    "--access-keys",
+    path,
+    withLimit("refusalPauseMs", 1),
+  ]);
   let name = "old";
   await using client = await connect(daemon.url, { accessKey: () => Promise.resolve(testAccessKey(name)) });
   const lock = await client.acquire("a");

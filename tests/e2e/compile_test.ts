@@ -2,6 +2,7 @@
 // other runtime, no home and no network.
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
+import { connect } from "../../client/mod.ts";
 import { BareHost, canFetchDenort, compileProgram, compileWords } from "../support/compiled_program.ts";
 import { temporaryDirectory } from "../support/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../support/etcd_cluster.ts";
@@ -77,6 +78,12 @@ Deno.test("the compiled program is daemon and client in one file", async (test) 
   await test.step("its web page comes with all that it is made of, and its metrics", async () => {
     await using daemon = await host.serve(program, locks, "127.0.0.1:0");
     await checkPage(daemon.page);
+  });
+
+  await test.step("it serves a WebSocket client", async () => {
+    await using daemon = await host.serve(program, locks, "127.0.0.1:0");
+    await using client = await connect(`ws://${new URL(daemon.page).host}/v1/ws`);
+    equal(await client.request("job", (lock) => lock.verify()), true);
   });
 
   await test.step("doctor, which starts itself once more", async () => {

@@ -3,6 +3,7 @@ import { equal, ok } from "node:assert/strict";
 import { connect } from "../../client/mod.ts";
 import { startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { within } from "../support/eventually.ts";
+import { withLimit } from "../support/limits.ts";
 
 /** Labels that make an event more than 1 KiB long. */
 const LABELS = Object.fromEntries(
@@ -12,7 +13,7 @@ const LOCKS = 10_000;
 
 Deno.test("[P-62] a watcher that reads nothing is not cut, and hears of a resync when it reads again", async () => {
   using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path, ["--output-bytes-max", "65536"]);
+  await using daemon = await startDaemonProcess(directory.path, [withLimit("outputBytesMax", 65_536)]);
   await using client = await connect(daemon.url);
   const socket = await Deno.connect({ port: daemon.tcpPort });
   using _closed = { [Symbol.dispose]: () => socket.close() };

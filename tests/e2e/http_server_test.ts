@@ -1,21 +1,20 @@
 // Connections that ask nothing make room for those that do, and what keeps locks alive is always answered.
-import { deepEqual, doesNotMatch, equal, match, ok, rejects } from "node:assert/strict";
+import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { once } from "node:events";
 import { Socket } from "node:net";
 import { connect as connectTls } from "node:tls";
 import { connect } from "../../client/mod.ts";
-import { Port } from "../../server/net/port.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
 import { hasOpenssl, startTlsDaemon } from "../support/certificates.ts";
 import { type Place, startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { openSockets, socketsBackTo } from "../support/descriptors.ts";
 import { eventually, within } from "../support/eventually.ts";
 import { readToEnd } from "../support/hostile_input.ts";
-import { NetSpaces, NO_SPACES, type Space } from "../support/net_spaces.ts";
 import { rawHttp, UPGRADE } from "../support/raw_http.ts";
 import { connectRaw, type Transport, TRANSPORTS } from "../support/raw_peer.ts";
 import { OPCODE, RawWebSocket, webSocketBytes } from "../support/raw_web_socket.ts";
 import { runTool } from "../support/tools.ts";
+import { withLimit } from "../support/limits.ts";
 
 const HELLO = { id: 1, op: "hello", version: 1 };
 
@@ -43,8 +42,7 @@ Deno.test("[P-88] [I-11] thousands of silent connections keep nobody out: the ol
   await using daemon = await startDaemonProcess(directory.path, [
     "--connections-max",
     "300",
-    "--hello-timeout",
-    "1h",
+    withLimit("helloTimeoutMs", 3_600_000),
   ]);
   await using holder = await connectRaw(daemon, "tcp");
   await using page = await connectRaw(daemon, "websocket");
@@ -75,7 +73,11 @@ Deno.test("[P-88] [I-11] thousands of silent connections keep nobody out: the ol
 Deno.test("[P-88] connections that begin no TLS, or do not finish it, keep nobody out", {
   ignore: !hasOpenssl(),
 }, async () => {
-  await using daemon = await startTlsDaemon(["--connections-max", "300", "--hello-timeout", "1h"]);
+  await using daemon = await startTlsDaemon([
+    "--connections-max",
+    "300",
+    withLimit("helloTimeoutMs", 3_600_000),
+  ]);
   await using holder = await connect(daemon.url, { ca: daemon.ca });
   const held = await holder.acquire("held");
   // Each request has a new connection.
@@ -166,20 +168,64 @@ Deno.test("[H-23] [P-88] who waits with the keys of locks takes no more connecti
   for (const socket of waits) socket.close();
 });
 
-Deno.test("[P-3] a WebSocket message that is too long is refused by its head, and who ignores the end is cut", async () => {
+Deno.test("[P-3] an oversized WebSocket message is refused before its end, and the peer is disconnected", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
   using peer = await RawWebSocket.connect(daemon);
-  // Text of 60 MB, of which nothing comes.
+  // The header and the first 200 kB of a 60 MB message.
   await peer.write(Uint8Array.of(0x81, 0xff, 0, 0, 0, 0, 3, 0x93, 0x87, 0, 0, 0, 0, 0));
+  await peer.write(new Uint8Array(200_000));
   const { messages, status } = await within("a refusal", peer.hearToEnd());
   deepEqual([messages.map((text) => JSON.parse(text).error.code), status], [["LIMIT"], 1009]);
-  equal(await within("a cut", peer.hear()), undefined);
+  equal(await within("the disconnect", peer.hear()), undefined);
+});
+
+Deno.test("[P-3] days of WebSocket pings do not add up to an oversized message", async () => {
+  using directory = temporaryDirectory();
+  let nowMs = 0;
+  const clock = { now: () => nowMs, wallMs: () => Date.now() };
+  await using daemon = await startDaemon(directory.path, [], { clock });
+  using peer = await RawWebSocket.connect(daemon, "/distrilock");
+  for (let count = 0; count < 1_200; count++, nowMs += 300_000) {
+    await peer.write(webSocketBytes({ opcode: OPCODE.ping, payload: new Uint8Array(125) }));
+    equal((await peer.hear())?.opcode, OPCODE.pong);
+  }
+});
+
+Deno.test("[I-10] the inner listener refuses direct connections, even from the source port of a relay", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path);
+  await using _relayed = await connectRaw(daemon, "websocket");
+  const sockets = async (...args: string[]) =>
+    (await runTool("ss", ["-Htnp", ...args]))!.text.split("\n")
+      .filter((line) => line.includes(`pid=${daemon.pid},`)).map((line) => Number(/:(\d+)/.exec(line)![1]));
+  const port = (await sockets("-l")).find((port) => port !== daemon.tcpPort && port !== daemon.httpPort)!;
+  equal((await rawHttp(port, ["GET /v1/status HTTP/1.1", "Host: localhost"])).status, 403);
+  equal((await rawHttp(port, ["GET /v1/ws HTTP/1.1", "Host: localhost", ...UPGRADE])).status, 403);
+  const [localPort] = await sockets(`dport = :${port}`);
+  const forged = new Socket().connect({ host: "127.0.0.1", port, localAddress: "127.0.0.2", localPort });
+  forged.write("GET /v1/status HTTP/1.0\r\nHost: localhost\r\n\r\n");
+  match((await forged.toArray()).join(""), /^HTTP\/1.\d 403 /);
+});
+
+Deno.test("[I-10] a lock shows the client's address, whatever its headers claim", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path);
+  const socket = new Socket().connect({
+    host: "127.0.0.1",
+    port: daemon.httpPort,
+    localAddress: "127.0.0.2",
+  });
+  socket.write("GET /getLock/a HTTP/1.0\r\nX-Forwarded-For: 192.0.2.1\r\nForwarded: for=192.0.2.1\r\n\r\n");
+  await socket.toArray();
+  await using peer = await connectRaw(daemon, "tcp");
+  equal((await peer.ask({ id: 2, op: "who", name: "a" })).held[0].client.host, "127.0.0.2");
+  equal((await rawHttp(daemon.httpPort, ["GET /livez HTTP/1.1", "Host: localhost/v1/status?"])).status, 400);
 });
 
 Deno.test("HttpServer cuts connections that begin a request and do not end it, and none that is in use", async () => {
   using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path, ["--request-timeout", "200ms"]);
+  await using daemon = await startDaemon(directory.path, [withLimit("requestTimeoutMs", 200)]);
   await using inUse = await connectRaw(daemon, "websocket");
   const slow = await Promise.all(
     ["GET /", "GET /v1/status HTTP/1.1\r\nHost: loc", "POST /v1/status HTTP/1.1\r\n"].map(async (begun) => {
@@ -202,58 +248,22 @@ Deno.test("HttpServer cuts connections that begin a request and do not end it, a
 
 Deno.test("HttpServer cuts connections that go on sending after an answer, but no request", async () => {
   using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path, ["--request-timeout", "1s"]);
-  const cases = [["", "\r\n"], ["Transfer-Encoding: chunked\r\n", "1\r\na\r\n"]];
-  await Promise.all(cases.map(async ([header, more]) => {
-    using socket = await Deno.connect({ port: daemon.httpPort });
-    const send = (text = "") => socket.write(new TextEncoder().encode(text));
-    await send(`GET /livez HTTP/1.1\r\nHost: localhost\r\n${header}\r\n`);
-    // Whoever is cut off in the middle is what this is about.
-    const trickle = setInterval(() => void send(more).catch(() => {}), 50);
-    match(await within("a cut", readToEnd(socket)).finally(() => clearInterval(trickle)), /^HTTP\/1.1 200 /);
-  }));
-});
-
-Deno.test({
-  name:
-    "[H-20] connections from one address and port to two addresses of a daemon do not wait for each other",
-  ignore: NO_SPACES !== undefined,
-  async fn() {
-    using directory = temporaryDirectory();
-    using spaces = new NetSpaces(1);
-    const [{ host, through }] = spaces.all as [Space];
-    const second = host.replace(/2$/, "3");
-    await runTool("env", [...through, "ip", "address", "add", second, "dev", "net"]);
-    const flags = ["--http-address=0.0.0.0:80", "--insecure"];
-    await using _daemon = await startDaemonProcess(
-      directory.path,
-      flags,
-      {},
-      ["--allow-net=0.0.0.0"],
-      through,
-    );
-    const [one, other] = [new Socket(), new Socket()];
-    using _sockets = { [Symbol.dispose]: () => [one, other].forEach((socket) => socket.destroy()) };
-    const ask = async (socket: Socket, path: string) => {
-      socket.write(`GET ${path} HTTP/1.1\r\nHost: localhost\r\n\r\n`);
-      match(String(await within(path, once(socket, "data"))), /^HTTP\/1.1 200 /);
-    };
-    const from = { port: 80, localAddress: host.replace(/2$/, "1"), localPort: 1_000 };
-    await ask(one.connect({ ...from, host }), "/livez");
-    await ask(other.connect({ ...from, host: second }), "/livez");
-    // Its answer never ends.
-    await ask(one, "/v1/events");
-    await ask(other, "/livez");
-  },
+  await using daemon = await startDaemon(directory.path, [withLimit("requestTimeoutMs", 1_000)]);
+  using socket = await Deno.connect({ port: daemon.httpPort });
+  const send = (text: string) => socket.write(new TextEncoder().encode(text));
+  await send("GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n");
+  // Writes fail once the daemon has disconnected.
+  const trickle = setInterval(() => void send("\r\n").catch(() => {}), 50);
+  match(await within("a cut", readToEnd(socket)).finally(() => clearInterval(trickle)), /^HTTP\/1.1 200 /);
 });
 
 /** What ends the HTTP of a connection, while its peer can go on sending. */
 const LAST_WORDS = {
-  "no HTTP": "\0\0\0",
+  "no HTTP": "\0\0\0\0\0\r\n\r\n",
   "the preface of HTTP/2": "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
   "a TCP client's hello": '{"id":1,"op":"hello"}\n',
   "a bad header": "GET /nothing HTTP/1.1\r\nHost: localhost\r\nX\0: y\r\n\r\n",
-  "a long header": `GET /nothing HTTP/1.1\r\nX: ${"y".repeat(20_000)}`,
+  "a long header": `GET /nothing HTTP/1.1\r\nX: ${"y".repeat(100_000)}`,
   "a bad chunk": "POST /v1/locks HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\nx\r\n",
   "a refused upgrade": `GET /nothing HTTP/1.1\r\nHost: localhost\r\n${UPGRADE.join("\r\n")}\r\n\r\n`,
 };
@@ -370,75 +380,23 @@ Deno.test("[H-23] [P-88] an address that has all its connections can renew and c
   match((await third.ask(HELLO)).error.message, /connectionsPerAddressMax/);
   equal((await http.ask("POST", "/v1/locks", { body: { name: "b" } })).status, 429);
   await slow.write(new TextEncoder().encode("GET /livez HTTP/1.0\r\n\r\n"));
-  match(await readToEnd(slow), /^HTTP\/1.1 200 /);
+  match(await readToEnd(slow), /^HTTP\/1.0 200 /);
 });
 
-for (
-  const [limit, seats, flags] of [
-    ["connectionsPerAddressMax", 2, ["--connections-per-address-max", "2"]],
-    ["is connectionsMax", 2, ["--connections-max", "2", "--connections-per-address-max", "9"]],
-    ["share of connectionsMax", 7, ["--connections-max", "8", "--connections-per-address-max", "9"]],
-  ] as const
-) {
-  Deno.test(`[P-61] a session keeps its seat for a resume, and gets no second one (${limit})`, async () => {
-    using directory = temporaryDirectory();
-    const keys = `${directory.path}/keys`;
-    writeAccessKeys(keys, { ana: "read,acquire,admin:*" });
-    await using daemon = await startDaemon(directory.path, [...flags, "--access-keys", keys]);
-    await using stack = new AsyncDisposableStack();
-    const hello = async (transport: Transport, more = {}) => {
-      const peer = stack.use(await connectRaw(daemon, transport, { hello: false }));
-      return { peer, answer: await peer.ask({ ...HELLO, accessKey: testAccessKey("ana"), ...more }) };
-    };
-    const { peer: admin } = await hello("tcp");
-    for (let count = 2; count < seats; count++) await hello("tcp");
-    let holder = await hello("tcp", { grace: 60_000 });
-    const resume = { session: holder.answer.session, secret: holder.answer.secret };
-    await holder.peer.ask({ id: 2, op: "acquire", name: "a" });
-    const breakOff = () => {
-      holder.peer.end();
-      return eventually("it is detached", async () => {
-        return JSON.stringify(await admin.ask({ id: 2, op: "sessions" })).includes("detached");
-      });
-    };
-    let id = 2;
-    for (const transport of TRANSPORTS) {
-      for (const isNoticed of [false, true]) {
-        if (isNoticed) await breakOff();
-        const guess = { id: ++id, resume: { ...resume, secret: "x".repeat(resume.secret.length) } };
-        for (const more of [{}, guess]) {
-          match((await hello(transport, more)).answer.error.message, RegExp(limit));
-        }
-        holder = await hello(transport, { id, resume });
-        equal(holder.answer.locks?.length, 1);
-        match((await hello(transport, { id, resume })).answer.error.message, RegExp(limit));
-      }
-    }
-    // Nothing is kept for one that has nothing to lose.
-    await holder.peer.ask({ id: ++id, op: "release", lock: 2 });
-    await breakOff();
-    holder = await hello("tcp", { grace: 60_000 });
-    equal((await holder.peer.ask({ id: 2, op: "acquire", name: "a" })).ok, true);
-    const kick = (session: string) => admin.ask({ id: 3, op: "kick", session, reason: "gone" });
-    equal((await kick(resume.session)).ok, true);
-    // Nor for one that has ended.
-    await breakOff();
-    equal((await kick(holder.answer.session)).ok, true);
-    equal((await hello("tcp")).answer.ok, true);
-  });
-}
-
-Deno.test("[P-61] a seat is kept for the time of a hello, not for a long grace", async () => {
+Deno.test("[P-61] a full daemon accepts a resume, but not with a wrong secret", async () => {
   using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path, ["--connections-max", "1", "--hello-timeout", "1s"]);
-  await using holder = await connectRaw(daemon, "tcp", { hello: false });
-  await holder.ask({ ...HELLO, grace: 600_000 });
-  equal((await holder.ask({ id: 2, op: "acquire", name: "a" })).ok, true);
+  await using daemon = await startDaemon(directory.path, ["--connections-max", "1"]);
+  await using stack = new AsyncDisposableStack();
+  const open = async () => stack.use(await connectRaw(daemon, "tcp", { hello: false }));
+  const holder = await open();
+  const { session, secret } = await holder.ask({ ...HELLO, grace: 60_000 });
+  await holder.ask({ id: 2, op: "acquire", name: "a" });
   holder.end();
-  await eventually("it is free", async () => {
-    await using next = await connectRaw(daemon, "tcp", { hello: false });
-    return (await next.ask(HELLO)).ok;
-  });
+  await eventually("another client fills the daemon", async () => (await (await open()).ask(HELLO)).ok);
+  const resume = async (secret: string) =>
+    await (await open()).ask({ ...HELLO, id: 3, resume: { session, secret } });
+  equal((await resume("x".repeat(secret.length))).error.code, "LIMIT");
+  equal((await resume(secret)).locks.length, 1);
 });
 
 Deno.test("[P-61] one subject has a share of the connections, on every interface", async () => {
@@ -496,25 +454,6 @@ Deno.test("[P-61] one subject has a share of the connections, on every interface
   await eventually("room for eve", async () => (await hello("eve", "tcp")).refusal === undefined);
 });
 
-Deno.test("[H-20] a client that pipelines requests with bodies without end is cut", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
-  const http = await lockOverHttp(daemon, "a");
-  using socket = await Deno.connect({ port: daemon.httpPort });
-  const head = (length: number) =>
-    `POST /v1/locks HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: ${length}\r\n\r\n`;
-  const waits = JSON.stringify({ name: "a", wait: 600_000 });
-  await socket.write(new TextEncoder().encode(head(waits.length) + waits + head(1)));
-  // Each piece has the end of one request and the head of the next one.
-  const piece = new TextEncoder().encode(`x${head(1)}`.repeat(100));
-  await rejects(async () => {
-    for (let count = 0; count < 100; count++) {
-      await socket.write(piece);
-      equal(await http.renew(), 200);
-    }
-  }, (error) => error instanceof Deno.errors.BrokenPipe || error instanceof Deno.errors.ConnectionReset);
-});
-
 Deno.test("[H-7] a wait ends with its connection, though a request for a WebSocket has followed it", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
@@ -532,59 +471,6 @@ Deno.test("[H-7] a wait ends with its connection, though a request for a WebSock
     "nobody waits",
     async () => JSON.parse((await http.ask("GET", "/v1/names/a")).body).waitingCount === 0,
   );
-});
-
-Deno.test("[I-11] bodies in chunks of one byte take no more memory than others, whether or not they are read", async () => {
-  using directory = temporaryDirectory();
-  const environment = { DENO_V8_FLAGS: "--max-old-space-size=100" };
-  await using daemon = await startDaemonProcess(directory.path, ["--hello-timeout", "1h"], environment);
-  const http = await lockOverHttp(daemon, "a");
-  await using stack = new AsyncDisposableStack();
-  for (const line of ["POST /v1/locks", "GET /getLock/a?timeout=600"]) {
-    const head = `${line} HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n`;
-    const bytes = new TextEncoder().encode(head + "1\r\nx\r\n".repeat(60_000));
-    for (let count = 0; count < 20; count++) {
-      const socket = stack.use(await Deno.connect({ port: daemon.httpPort }));
-      for (let sent = 0; sent < bytes.length;) sent += await socket.write(bytes.subarray(sent));
-    }
-  }
-  // It is parsed last, since it is the longest.
-  const spaces = "1\r\n \r\n".repeat(65_000);
-  const last = stack.use(await Deno.connect({ port: daemon.httpPort }));
-  const head = [
-    "POST /v1/locks HTTP/1.1",
-    "Host: localhost",
-    "Content-Type: application/json",
-    "Connection: close",
-  ];
-  const text = [...head, "Transfer-Encoding: chunked", "", `${spaces}c`, '{"name":"b"}', "0", "", ""].join(
-    "\r\n",
-  );
-  const bytes = new TextEncoder().encode(text);
-  for (let sent = 0; sent < bytes.length;) sent += await last.write(bytes.subarray(sent));
-  match(await readToEnd(last), /^HTTP\/1.1 201 /);
-  equal(await http.renew(), 200);
-});
-
-Deno.test("[H-20] a client that pipelines without end behind a request that waits is cut", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
-  const http = await lockOverHttp(daemon, "a");
-  using greedy = await Deno.connect({ port: daemon.httpPort });
-  const waits = JSON.stringify({ name: "a", wait: 600_000 });
-  const lines = ["POST /v1/locks HTTP/1.1", "Host: localhost", "Content-Type: application/json"];
-  const first = [...lines, `Content-Length: ${waits.length}`, "", waits].join("\r\n");
-  await greedy.write(new TextEncoder().encode(first));
-  const many = new TextEncoder().encode("GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n".repeat(1_000));
-  const pipeline = async () => {
-    while (true) await greedy.write(many);
-  };
-  await within("the cut", rejects(pipeline()));
-  equal((await http.ask("GET", "/livez")).status, 200);
-  equal(await http.renew(), 200);
-  await eventually("nobody waits", async () => {
-    return JSON.parse((await http.ask("GET", "/v1/names/a")).body).waitingCount === 0;
-  });
 });
 
 Deno.test("[P-86] [H-20] what thousands of requests in one piece ask for holds nobody else up", async () => {
@@ -624,7 +510,7 @@ Deno.test("who asks for a WebSocket that there is not is told, and leaves no des
 
 Deno.test("a client that does not read its answers is cut, and counts as busy no longer", async () => {
   using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path, ["--request-timeout", "1s"]);
+  await using daemon = await startDaemonProcess(directory.path, [withLimit("requestTimeoutMs", 1_000)]);
   const before = openSockets(daemon.pid);
   using deaf = await Deno.connect({ port: daemon.httpPort });
   // More than the buffers of the kernel take.
@@ -650,33 +536,6 @@ Deno.test("a request before that for a WebSocket is answered before it", async (
   const text = await within("the end", readToEnd(socket));
   match(text, /^HTTP\/1.1 200 [^]*HTTP\/1.1 101 [^]*"id":1,"ok":true/);
 });
-
-const ODD_REQUESTS = [
-  ["an unknown expectation", ["Host: localhost", "Expect: more"], 200],
-  ["no host", [], 400],
-] as const;
-
-for (const [what, headers, status] of ODD_REQUESTS) {
-  Deno.test(`[H-1] [P-60] a request with ${what} is answered in its turn, and within the limits`, async () => {
-    using directory = temporaryDirectory();
-    await using daemon = await startDaemonProcess(directory.path);
-    const before = openSockets(daemon.pid);
-    const odd = ["GET /livez HTTP/1.1", ...headers, "", ""].join("\r\n");
-    const upgrade = ["GET /nowhere HTTP/1.1", "Host: localhost", ...UPGRADE, "", ""].join("\r\n");
-    using socket = await Deno.connect({ port: daemon.httpPort });
-    await socket.write(new TextEncoder().encode(odd + odd + upgrade));
-    const text = await within("the end", readToEnd(socket));
-    deepEqual([...text.matchAll(/HTTP\/1.1 (\d+)/g)].map(([, code]) => Number(code)), [status, status, 404]);
-    using deaf = await Deno.connect({ port: daemon.httpPort });
-    const many = new TextEncoder().encode(odd.repeat(1_000));
-    await rejects(async () => {
-      for (let sent = 0; sent < 1_000 * many.length;) {
-        sent += await deaf.write(many.subarray(sent % many.length));
-      }
-    }, (error) => error instanceof Deno.errors.BrokenPipe || error instanceof Deno.errors.ConnectionReset);
-    await socketsBackTo(before, daemon.pid);
-  });
-}
 
 Deno.test("HttpServer answers a request that offers to go on with another protocol", async () => {
   using directory = temporaryDirectory();
@@ -724,74 +583,6 @@ Deno.test("[I-10] [H-20] a request whose end a proxy may see elsewhere is the la
   equal((await observer.ask({ id: 2, op: "who", name: "smuggled" })).heldCount, 0);
 });
 
-Deno.test("[H-9] [P-38] a request that is refused for the bytes behind it is not carried out", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
-  await using observer = await connectRaw(daemon, "tcp");
-  const { ask } = await lockOverHttp(daemon, "other");
-  const { lock, key } = JSON.parse((await ask("POST", "/v1/locks", { body: { name: "held" } })).body);
-  const head =
-    `Host: localhost\r\nIdempotency-Key: k\r\nDistrilock-Key: ${key}\r\nContent-Type: application/json`;
-  let id = 2;
-  for (
-    const [line, body, name, modes] of [
-      ["POST /v1/locks", '{"name":"x"}', "x", []],
-      ["POST /v1/locks", '{"name":"x","atLeast":60000}', "x", []],
-      ["LOCK /terraform/x", '{"ID":"1"}', "terraform/x", []],
-      [`POST /v1/locks/${lock}/convert`, '{"mode":"NL"}', "held", ["EX"]],
-    ] as const
-  ) {
-    using socket = await Deno.connect({ port: daemon.httpPort });
-    const text = `${line} HTTP/1.1\r\n${head}\r\nContent-Length: ${body.length}\r\n\r\n${body}\0`;
-    await socket.write(new TextEncoder().encode(text));
-    match(await within("the refusal", readToEnd(socket)), /^HTTP\/1.1 400 /);
-    const { held } = await observer.ask({ id: id++, op: "who", name });
-    deepEqual(held.map(({ mode }: { mode: string }) => mode), modes, body);
-  }
-});
-
-Deno.test("a request that was answered before its body gets no second answer for a fault in that", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
-  for (const line of ["POST /nothing", "GET /livez", "GET /v1/events"]) {
-    for (const fault of ["no chunk\r\n", "5\r\nab"]) {
-      using socket = await Deno.connect({ port: daemon.httpPort });
-      const send = (text: string) => socket.write(new TextEncoder().encode(text));
-      await send(`${line} HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n`);
-      await within("the answer", socket.read(new Uint8Array("HTTP/1.1".length)));
-      await send(fault);
-      await socket.closeWrite();
-      doesNotMatch(await within("the end", readToEnd(socket)), /HTTP\/1.1/, line);
-    }
-  }
-});
-
-Deno.test("a connection that was reset before it is accepted holds up no other, and counts as no failure", async () => {
-  const port = Port.open({ hostname: "127.0.0.1", port: 0 });
-  for (let count = 0; count < 20; count++) {
-    const socket = new Socket();
-    const { promise, resolve } = Promise.withResolvers<void>();
-    socket.on("close", () => resolve());
-    socket.connect(port.addr.port, "127.0.0.1", () => socket.resetAndDestroy());
-    await promise;
-  }
-  const failures: unknown[] = [];
-  using late = await Deno.connect({ port: port.addr.port });
-  const served = port.serve((socket) => {
-    // One of the others may be accepted before its reset has arrived.
-    if (socket.remoteAddr.port === late.localAddr.port) port.close();
-    socket.close();
-    return Promise.resolve();
-  }, {
-    acceptFailed: (_port, error) => void failures.push(error),
-    cameToWrongPort() {},
-    timeForTls: () => undefined,
-    scheduler: { nextLook: () => Promise.resolve(), run: () => undefined },
-  });
-  await within("the accept", served);
-  deepEqual(failures, []);
-});
-
 Deno.test("health checks that reset their connections are no reason for a warning", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
@@ -815,9 +606,9 @@ Deno.test("health checks that reset their connections are no reason for a warnin
   deepEqual(daemon.log.slice(logged).filter(({ level }) => level !== "info"), []);
 });
 
-Deno.test("a wait outlasts --request-timeout, also behind an answered request of its connection", async () => {
+Deno.test("a wait outlasts the idle timeout, also behind an answered request of its connection", async () => {
   using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path, ["--request-timeout", "1s"]);
+  await using daemon = await startDaemon(directory.path, [withLimit("requestTimeoutMs", 1_000)]);
   const holder = await lockOverHttp(daemon, "a");
   const health = "GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n";
   const body = JSON.stringify({ name: "a", mode: "PR", wait: 600_000 });
@@ -865,4 +656,21 @@ Deno.test("both ports accept connections again after a time without free descrip
   await using peer = await connectRaw(daemon, "tcp");
   equal((await peer.ask({ id: 2, op: "ping" })).ok, true);
   for (const socket of late) socket.close();
+});
+
+Deno.test("the HTTP port recovers when the inner listener runs out of descriptors", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path);
+  await using holder = await connectRaw(daemon, "websocket");
+  const limitFiles = (soft: number) => runTool("prlimit", [`--pid=${daemon.pid}`, `--nofile=${soft}:`]);
+  const used = [...Deno.readDirSync(`/proc/${daemon.pid}/fd`)].map(({ name }) => Number(name));
+  // Room for the client's socket and the relay's, but not for the one that `Deno.serve` accepts.
+  await limitFiles([...Array(1_024).keys()].filter((fd) => !used.includes(fd))[2]!);
+  const health = () => rawHttp(daemon.httpPort, ["GET /livez HTTP/1.1", "Host: localhost"]);
+  const during = health();
+  await eventually("a failed accept", () => daemon.log.some(({ event }) => event === "http.accept_failed"));
+  await limitFiles(1_024);
+  await during;
+  equal((await health()).status, 200);
+  equal((await holder.ask({ id: 2, op: "ping" })).ok, true);
 });

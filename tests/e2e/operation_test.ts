@@ -9,6 +9,7 @@ import { EtcdCluster, NO_ETCD } from "../support/etcd_cluster.ts";
 import { eventually } from "../support/eventually.ts";
 import { connectRaw } from "../support/raw_peer.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
+import { withLimit } from "../support/limits.ts";
 
 const DOCUMENT = new URL("../../docs/metrics.md", import.meta.url);
 
@@ -94,7 +95,7 @@ Deno.test("/metrics tells what locks, waits, sessions and connections there are,
 
 Deno.test("/metrics counts connections and watches that a limit keeps out", async () => {
   using directory = temporaryDirectory();
-  const flags = ["--connections-max", "2", "--watches-per-session-max", "0"];
+  const flags = ["--connections-max", "2", withLimit("watchesPerSessionMax", 0)];
   await using daemon = await startDaemon(directory.path, flags);
   await using first = await connectRaw(daemon, "tcp");
   equal((await first.ask({ id: 2, op: "watch", prefix: "" })).error.code, "LIMIT");
@@ -115,7 +116,7 @@ Deno.test("/metrics counts connections and watches that a limit keeps out", asyn
 
 Deno.test("/metrics counts what limits of HTTP clients keep out", async () => {
   using directory = temporaryDirectory();
-  const flags = ["--http-locks-max", "0", "--event-streams-max", "0"];
+  const flags = ["--http-locks-max", "0", withLimit("eventStreamsMax", 0)];
   await using daemon = await startDaemon(directory.path, flags);
   const url = `http://127.0.0.1:${daemon.httpPort}`;
   const headers = { "content-type": "application/json" };
@@ -222,7 +223,11 @@ Deno.test("/metrics is for who may read some name, while health is open to all",
   using directory = temporaryDirectory();
   const file = `${directory.path}/access-keys`;
   writeAccessKeys(file, { reader: "read:a/*", writer: "acquire:*" });
-  await using daemon = await startDaemon(directory.path, ["--access-keys", file, "--refusal-pause", "0ms"]);
+  await using daemon = await startDaemon(directory.path, [
+    "--access-keys",
+    file,
+    withLimit("refusalPauseMs", 0),
+  ]);
   const statusFor = async (path: string, accessKey?: string) => {
     const headers = accessKey === undefined ? {} : { authorization: `Bearer ${accessKey}` };
     const response = await fetch(`http://127.0.0.1:${daemon.httpPort}${path}`, { headers });

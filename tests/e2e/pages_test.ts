@@ -5,6 +5,7 @@ import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { within } from "../support/eventually.ts";
 import { rawHttp, UPGRADE } from "../support/raw_http.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
+import { withLimit } from "../support/limits.ts";
 
 const PATHS = ["/v1/ws", "/distrilock", "/v1/status", "/", "/nowhere"];
 
@@ -71,7 +72,11 @@ Deno.test("[L-12] the request for the original's WebSocket says who asks, in a h
   using files = temporaryDirectory();
   const path = `${files.path}/access-keys`;
   writeAccessKeys(path, { alice: "read,acquire:a*" });
-  await using daemon = await startDaemon(directory.path, ["--access-keys", path, "--refusal-pause", "1ms"]);
+  await using daemon = await startDaemon(directory.path, [
+    "--access-keys",
+    path,
+    withLimit("refusalPauseMs", 1),
+  ]);
   const ask = (...lines: string[]) =>
     rawHttp(daemon.httpPort, ["GET /distrilock HTTP/1.1", "Host: localhost", ...lines, ...UPGRADE]);
   const [good, bad] = [testAccessKey("alice"), testAccessKey("eve")];
@@ -128,7 +133,7 @@ Deno.test("[P-85] an allowed page may ask, also by a preflight, and sees answers
   const path = `${files.path}/access-keys`;
   writeAccessKeys(path, { alice: "read,acquire:a*" });
   const origin = "https://app.example";
-  const flags = ["--access-keys", path, "--refusal-pause", "1ms", "--allow-origin", origin];
+  const flags = ["--access-keys", path, withLimit("refusalPauseMs", 1), "--allow-origin", origin];
   await using daemon = await startDaemon(directory.path, flags);
   const ask = (line: string, ...lines: string[]) =>
     rawHttp(daemon.httpPort, [`${line} HTTP/1.1`, "Host: locks.example", `Origin: ${origin}`, ...lines]);

@@ -22,6 +22,7 @@ import { oneOf, type Random, randomFrom } from "../support/random.ts";
 import { connectRaw, TRANSPORTS } from "../support/raw_peer.ts";
 import { type RestGrant, RestPeer } from "../support/rest_peer.ts";
 import { LIBC } from "../support/store_bench.ts";
+import { withLimit } from "../support/limits.ts";
 
 /** How often a daemon is restarted: RESTARTS=3000 takes an hour. */
 const RESTARTS = Number(Deno.env.get("RESTARTS") ?? 8);
@@ -137,7 +138,7 @@ Deno.test("[I-18] a job under distrilock lock survives restarts with one fencing
 Deno.test("[I-18] an HTTP lock is renewed and released at the next daemon, by its key alone", async () => {
   using directory = temporaryDirectory();
   // Also when there is no room for detached sessions, as after others have filled it.
-  let daemon = await startDaemonProcess(directory.path, ["--detached-sessions-max", "0"]);
+  let daemon = await startDaemonProcess(directory.path, [withLimit("detachedSessionsMax", 0)]);
   await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
   const ask = async (method: string, path: string, key = "", body?: object) => {
     const response = await fetch(`http://127.0.0.1:${daemon.httpPort}/v1/locks${path}`, {

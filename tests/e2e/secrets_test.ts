@@ -12,6 +12,7 @@ import { overTcp } from "../support/hostile_input.ts";
 import { rawHttp, UPGRADE } from "../support/raw_http.ts";
 import { connectRaw, type RawMessage } from "../support/raw_peer.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
+import { withLimit } from "../support/limits.ts";
 
 const GOOD = testAccessKey("alice");
 const WRONG = ["wrong-access key-00000000000000000000", "short", "ü-not-ascii-ü", `long-${"l".repeat(600)}`];
@@ -101,8 +102,7 @@ Deno.test("[P-80] no access key and no secret comes back in an answer, a log lin
   await using daemon = await startDaemonProcess(directory.path, [
     "--access-keys",
     accessKeys,
-    "--refusal-pause",
-    "1ms",
+    withLimit("refusalPauseMs", 1),
     "--log-level",
     "debug",
   ]);

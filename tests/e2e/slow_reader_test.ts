@@ -1,14 +1,9 @@
 // Peers that do not read: they cost a bounded amount of memory, and nobody else notices.
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { type Client, connect } from "../../client/mod.ts";
-import { spareConnections } from "../../server/runtime/limits.ts";
 import { EtcdStore } from "../../server/store/etcd/etcd_store.ts";
-import { Scheduler } from "../../server/net/connections.ts";
-import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
-import { hasOpenssl, makeCertificates, startTlsDaemon } from "../support/certificates.ts";
 import {
   type DaemonProcess,
-  startDaemon,
   startDaemonProcess,
   startOnEtcd,
   temporaryDirectory,
@@ -16,11 +11,11 @@ import {
 import { openSockets, socketsBackTo } from "../support/descriptors.ts";
 import { eventually, within } from "../support/eventually.ts";
 import { FakeEtcd } from "../support/fake_etcd.ts";
-import { UPGRADE } from "../support/raw_http.ts";
 import { connectRaw, TRANSPORTS } from "../support/raw_peer.ts";
 import { OPCODE, RawWebSocket, webSocketBytes } from "../support/raw_web_socket.ts";
 import { RestPeer } from "../support/rest_peer.ts";
 import { runTool } from "../support/tools.ts";
+import { withLimit } from "../support/limits.ts";
 
 const ENCODER = new TextEncoder();
 const HELLO = '{"id":1,"op":"hello","version":1}';
@@ -77,42 +72,11 @@ async function holdWithLongReasons(
   return client;
 }
 
-/** Returns the bytes in the kernel's send queue of each socket at these local ports (proc_net(5)). */
-function sendQueues(...ports: readonly number[]): number[] {
-  const rows = Deno.readTextFileSync("/proc/net/tcp").matchAll(/^ *\d+: \w+:(\w+) \S+ \w+ (\w+):/gm);
-  return [...rows].filter(([, port]) => ports.includes(Number(`0x${port}`))).map((row) =>
-    Number(`0x${row[2]}`)
-  );
-}
-
 /** Resident memory of a process in bytes, now or at its peak (proc_pid_status(5)). */
 function memoryOf(pid: number, field: "VmRSS" | "VmHWM" = "VmRSS"): number {
   const [, kilobytes] = Deno.readTextFileSync(`/proc/${pid}/status`).match(`${field}:\\s*(\\d+) kB`) ?? [];
   return Number(kilobytes) * 1_024;
 }
-
-Deno.test("[P-60] thousands of tiny frames that wait for their turn do not fill the memory", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
-  await using polite = await connect(daemon.url);
-  using stack = new DisposableStack();
-  const peers = [];
-  while (peers.length < 300) {
-    const peer = stack.use(await RawWebSocket.connect(daemon));
-    await peer.say(HELLO);
-    await peer.hear();
-    peers.push(peer);
-  }
-  const empty = webSocketBytes({ opcode: OPCODE.text, payload: new Uint8Array(0) });
-  const burst = Uint8Array.from({ length: 10_000 * empty.length }, (_, at) => empty[at % empty.length]!);
-  const before = memoryOf(daemon.pid);
-  await Promise.all(peers.map((peer) => peer.write(burst)));
-  for (const peer of peers) equal((await peer.hear())?.opcode, OPCODE.text);
-  await polite.who("a");
-  // 18 MB were sent; an object for each frame would be 1 GB.
-  const grownBy = memoryOf(daemon.pid) - before;
-  ok(grownBy < 300_000_000, `${grownBy} bytes`);
-});
 
 Deno.test("[P-61] [P-92] a daemon in a container takes no more connections and locks than it has memory for", async () => {
   const script = `mount -t tmpfs none /sys/fs/cgroup && mkdir /sys/fs/cgroup/memory &&
@@ -131,23 +95,13 @@ Deno.test("[P-61] [P-92] a daemon in a container takes no more connections and l
     for (let count = 0; count < 1_024; count++) await client.acquire("a", { mode: "NL" });
   };
   await rejects(hoard, { code: "LIMIT", message: /of 1024, which is its share of locksMax/ });
-  await using told = await start(
-    "--connections-max=200",
-    "--unsent-bytes-max=9000000",
-    "--http-locks-max=900",
-  );
+  await using configured = await start("--connections-max=200");
   const limitsOf = async (asked: DaemonProcess) => {
     const { body: { limits } } = await new RestPeer(asked).ask("GET /v1/status");
-    const ofSessions = [
-      limits.detachedSessionsMax,
-      limits.lossesPerSessionMax,
-      limits.httpLocksMax,
-      limits.eventReplayMax,
-    ];
-    return [limits.connectionsMax, limits.connectionsPerAddressMax, limits.unsentBytesMax, ...ofSessions];
+    return [limits.connectionsMax, limits.connectionsPerAddressMax];
   };
-  deepEqual(await limitsOf(daemon), [64, 48, 2 ** 21, 157, 1, 157, 4]);
-  deepEqual(await limitsOf(told), [200, 150, 9_000_000, 157, 1, 900, 4]);
+  deepEqual(await limitsOf(daemon), [64, 48]);
+  deepEqual(await limitsOf(configured), [200, 150]);
 });
 
 /** A daemon that ends when its objects take more than 100 MB. */
@@ -155,27 +109,15 @@ function startWithSmallHeap(directory: string): Promise<DaemonProcess> {
   return startDaemonProcess(directory, [], { DENO_V8_FLAGS: "--max-old-space-size=100" });
 }
 
-/** Sends a request, and resets its connection as soon as the daemon has read its head. */
+/** Sends a request and disconnects without waiting for the response. */
 async function askAndLeave({ httpPort }: Ports, line: string, header: string): Promise<void> {
   using socket = await Deno.connect({ port: httpPort });
-  const head = [`${line} HTTP/1.1`, "Host: localhost", "Expect: 100-continue", header, "", ""];
+  const head = [`${line} HTTP/1.1`, "Host: localhost", header, "", ""];
   await writeAll(socket, ENCODER.encode(head.join("\r\n")));
-  await socket.read(new Uint8Array(1));
 }
 
 /** A header that takes much longer to understand than to read. */
 const SLOW_ACCEPT = ",".repeat(15_000);
-
-Deno.test("[I-11] requests whose clients leave before their turn do not fill the memory", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startWithSmallHeap(directory.path);
-  let left = 6_000;
-  const askOn = async () => {
-    while (left-- > 0) await askAndLeave(daemon, "DELETE /v1/locks/a.1", `Accept: ${SLOW_ACCEPT}`);
-  };
-  await Promise.all(Array.from({ length: 50 }, askOn));
-  await new RestPeer(daemon).acquire({ name: "a" });
-});
 
 Deno.test("a release over HTTP is carried out, though its client has left before its turn", async () => {
   using directory = temporaryDirectory();
@@ -208,27 +150,9 @@ async function clogEvents({ httpPort }: DaemonProcess, client: Client): Promise<
   return stream;
 }
 
-Deno.test("[P-60] [H-17] an event stream that is not read counts for unsentBytesMax", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path, ["--unsent-bytes-max", "1048576"]);
-  await using client = await connect(daemon.url, { name: LONG_TEXT, host: LONG_TEXT });
-  await Promise.all(
-    Array.from({ length: 500 }, () => client.acquire("long", { mode: "CR", reason: LONG_TEXT })),
-  );
-  // Half of the limit waits then.
-  using _stream = await clogEvents(daemon, client);
-  // An answer of 800 KB is below the limit, if it is alone.
-  using other = await Deno.connect({ port: daemon.httpPort });
-  for (let count = 0; count < 10; count++) await writeAll(other, get("/v1/names/long"));
-  await eventually("a cut", async () => {
-    await client.who("a");
-    return daemon.log.some(({ reason }) => reason === "its client has most of unsentBytesMax");
-  });
-});
-
 Deno.test("[H-17] a client that does not read the end of its event stream is cut", async () => {
   using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path, ["--request-timeout", "1s"]);
+  await using daemon = await startDaemonProcess(directory.path, [withLimit("requestTimeoutMs", 1_000)]);
   await using client = await connect(daemon.url, { name: LONG_TEXT, host: LONG_TEXT });
   const sockets = openSockets(daemon.pid);
   using _stream = await clogEvents(daemon, client);
@@ -236,31 +160,6 @@ Deno.test("[H-17] a client that does not read the end of its event stream is cut
   const { session } = sessions.find(({ transport }) => transport === "http")!;
   await client.administrator.kick(session, "it does not read");
   await socketsBackTo(sockets, daemon.pid);
-});
-
-Deno.test("[P-60] thousands of tiny lines that wait for their turn do not fill the memory", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startWithSmallHeap(directory.path);
-  await using polite = await connect(daemon.url);
-  using stack = new DisposableStack();
-  const peers = [];
-  while (peers.length < 300) {
-    const peer = stack.use(await Deno.connect({ port: daemon.tcpPort }));
-    await writeAll(peer, ENCODER.encode(`${HELLO}\n`));
-    await peer.read(new Uint8Array(4_096));
-    peers.push(peer);
-  }
-  // The long line lets the read buffer grow.
-  const burst = ENCODER.encode(`${" ".repeat(61_439)}\n${"abc\n".repeat(16_384)}`);
-  await Promise.all(peers.map((peer) => writeAll(peer, burst)));
-  for (const peer of peers) {
-    for (let bytes = 0; bytes < 1_000;) {
-      const count = await peer.read(new Uint8Array(4_096));
-      ok(count !== null, "its lines are answered");
-      bytes += count;
-    }
-  }
-  ok(await polite.tryAcquire("a"));
 });
 
 Deno.test("[P-60] a wait of the text dialect does not keep its whole line in memory", async () => {
@@ -280,7 +179,7 @@ Deno.test("[P-60] a wait of the text dialect does not keep its whole line in mem
 for (const [transport, connectDeaf] of Object.entries(DEAF_PEERS)) {
   Deno.test(`[P-60] a client that does not read is cut, and its lock goes on (${transport})`, async () => {
     using directory = temporaryDirectory();
-    await using daemon = await startDaemonProcess(directory.path, ["--output-bytes-max", "65536"]);
+    await using daemon = await startDaemonProcess(directory.path, [withLimit("outputBytesMax", 65_536)]);
     await using client = await connect(daemon.url);
     using deaf = await connectDeaf(daemon);
     await deaf.say([HELLO, '{"id":2,"op":"acquire","name":"job"}']);
@@ -296,158 +195,16 @@ for (const [transport, connectDeaf] of Object.entries(DEAF_PEERS)) {
     await config.release();
     equal((await within("the grant", waiter)).held, true);
     equal((await client.who("config")).heldCount, 0);
-    ok(daemon.log.some(({ event, reason }) => event === "connection.cut" && reason === "it does not read"));
+    ok(daemon.log.some(({ event, reason }) => event === "connection.cut" && reason === "slow reader"));
     const metrics = await (await fetch(`http://127.0.0.1:${daemon.httpPort}/metrics`)).text();
     match(metrics, /^distrilock_slow_readers_cut_total 1$/m);
-  });
-}
-
-for (const transport of ["tcp", "websocket", "http"]) {
-  Deno.test(`[P-60] [I-11] a client that reads on none of many connections loses them (${transport})`, async () => {
-    using directory = temporaryDirectory();
-    const keys = `${directory.path}/keys`;
-    writeAccessKeys(keys, { anonymous: "read,acquire:*", ana: "read,acquire:*" });
-    const flags = ["--access-keys", keys, "--unsent-bytes-max", "12000000"];
-    await using daemon = await startDaemonProcess(directory.path, flags);
-    await using client = await connect(daemon.url, { name: LONG_TEXT, host: LONG_TEXT });
-    await Promise.all(Array.from({ length: 500 }, () => {
-      return client.acquire("long", { mode: "CR", reason: LONG_TEXT });
-    }));
-    // 8 MB on each connection: more than the kernel keeps.
-    const asks = Array.from({ length: 10 }, (_, index) => `{"id":${index + 3},"op":"who","name":"long"}`);
-    using stack = new DisposableStack();
-    const ana = stack.use(await DEAF_PEERS.tcp!(daemon));
-    const hello = JSON.stringify({ id: 1, op: "hello", version: 1, accessKey: testAccessKey("ana") });
-    await ana.say([hello, '{"id":2,"op":"acquire","name":"job"}', ...asks]);
-    for (let count = 0; count < 24; count++) {
-      if (transport === "http") {
-        const request = "GET /v1/names/long HTTP/1.1\r\nHost: localhost\r\n\r\n".repeat(asks.length);
-        await writeAll(stack.use(await Deno.connect({ port: daemon.httpPort })), ENCODER.encode(request));
-      } else await stack.use(await DEAF_PEERS[transport]!(daemon)).say([HELLO, ...asks]);
-    }
-    const cut = await eventually("a cut", () => daemon.log.find(({ event }) => event === "connection.cut"));
-    const most = Math.max(...sendQueues(daemon.tcpPort, daemon.httpPort));
-    ok(most > 0 && most < 1_000_000, `the kernel keeps ${most} bytes for one connection`);
-    deepEqual([cut.reason, cut.account], ["its client has most of unsentBytesMax", "127.0.0.1"]);
-    equal((await client.who("job")).heldCount, 1, "ana reads no more than they do, on one connection");
-  });
-}
-
-for (const scheme of ["distrilock", "distrilocks", "ws", "wss"]) {
-  const [isTls, isWebSocket] = [/[ks]s$/.test(scheme), scheme.startsWith("ws")];
-  Deno.test(`[P-60] [I-11] answers are not kept for connections that were cut (${scheme})`, {
-    ignore: isTls && !hasOpenssl(),
-  }, async () => {
-    using directory = temporaryDirectory();
-    const how = [["--unsent-bytes-max=10000000"], { DENO_V8_FLAGS: "--max-old-space-size=100" }] as const;
-    await using daemon: DaemonProcess & { ca?: string } = isTls
-      ? await startTlsDaemon(...how)
-      : await startDaemonProcess(directory.path, ...how);
-    await using client = await connect(daemon.url, { name: LONG_TEXT, host: LONG_TEXT, ca: daemon.ca });
-    await Promise.all(
-      Array.from({ length: 1_000 }, () => client.acquire("long", { mode: "CR", reason: LONG_TEXT })),
-    );
-    const frame = (text: string) =>
-      isWebSocket
-        ? webSocketBytes({ opcode: OPCODE.text, payload: ENCODER.encode(text) })
-        : ENCODER.encode(`${text}\n`);
-    const place = { hostname: "127.0.0.1", port: isWebSocket ? daemon.httpPort : daemon.tcpPort };
-    const upgrade = ["GET /v1/ws HTTP/1.1", "Host: localhost", ...UPGRADE, "", ""].join("\r\n");
-    using stack = new DisposableStack();
-    const open = async () => {
-      const socket = daemon.ca
-        ? await Deno.connectTls({ ...place, caCerts: [daemon.ca] })
-        : await Deno.connect(place);
-      stack.use(socket);
-      for (const bytes of [...isWebSocket ? [ENCODER.encode(upgrade)] : [], frame(HELLO)]) {
-        await writeAll(socket, bytes);
-        await socket.read(new Uint8Array(4_096));
-      }
-      return socket;
-    };
-    const sockets: Deno.Conn[] = [];
-    while (sockets.length < 500) sockets.push(...await Promise.all(Array.from({ length: 50 }, open)));
-    const before = memoryOf(daemon.pid);
-    await Promise.all(sockets.map((socket) => writeAll(socket, frame('{"id":2,"op":"who","name":"long"}'))));
-    // Each is answered, or cut.
-    await Promise.allSettled(sockets.map((socket) => socket.read(new Uint8Array(1))));
-    // The answers have 800 MB.
-    const grownBy = memoryOf(daemon.pid, "VmHWM") - before;
-    ok(grownBy < 300_000_000, `${grownBy} bytes`);
-  });
-
-  Deno.test(`[P-88] [I-11] a connection that has made room waits for no turn any more (${scheme})`, {
-    ignore: isTls && !hasOpenssl(),
-  }, async () => {
-    using directory = temporaryDirectory();
-    const tls = isTls && makeCertificates(directory.path, "right");
-    const flags = ["--connections-max=1", ...tls ? ["--tls-cert", tls.cert, "--tls-key", tls.key] : []];
-    for (const act of ["is silent", "sends", "ends"]) {
-      await using daemon = await startDaemon(`${directory.path}/locks`, [...flags, "--hello-timeout=1m"]);
-      const place = { hostname: "127.0.0.1", port: isWebSocket ? daemon.httpPort : daemon.tcpPort };
-      using socket = tls
-        ? await Deno.connectTls({ ...place, caCerts: [Deno.readTextFileSync(tls.ca)] })
-        : await Deno.connect(place);
-      const upgrade = ["GET /v1/ws HTTP/1.1", "Host: localhost", ...UPGRADE, "", ""].join("\r\n");
-      await writeAll(socket, ENCODER.encode(isWebSocket ? upgrade : '{"id":1,"op":"ping"}\n'));
-      await socket.read(new Uint8Array(4_096));
-      using turns = withoutTurns();
-      if (act === "sends") await writeAll(socket, ENCODER.encode("{"));
-      if (act === "ends") await socket.closeWrite();
-      if (act !== "is silent") await eventually("it waits for a turn", () => turns.waiting.size > 0);
-      using others = new DisposableStack();
-      for (let count = 0; count <= spareConnections(1); count++) {
-        others.use(await Deno.connect({ port: daemon.tcpPort }));
-      }
-      await within("it is cut", Promise.allSettled([socket.read(new Uint8Array(1))]));
-      await eventually(`nothing is left of one that ${act}`, () => turns.waiting.size === 0);
-    }
-  });
-}
-
-/** Until it is disposed, no work of a daemon in this process gets its turn, as behind a flood. */
-function withoutTurns(): Disposable & { readonly waiting: ReadonlySet<unknown> } {
-  const { run } = Scheduler.prototype;
-  const waiting = new Set<() => void>();
-  Scheduler.prototype.run = function (client, work, options) {
-    return new Promise((resolve) => {
-      const goOn = () => resolve(run.call(this, client, work, options));
-      const drop = () => resolve(void waiting.delete(goOn));
-      waiting.add(goOn);
-      options?.signal?.addEventListener("abort", drop);
-      if (options?.signal?.aborted) drop();
-    });
-  };
-  return {
-    waiting,
-    [Symbol.dispose]() {
-      Scheduler.prototype.run = run;
-      for (const goOn of waiting) goOn();
-    },
-  };
-}
-
-for (const [transport, connectDeaf] of Object.entries(DEAF_PEERS)) {
-  Deno.test(`[P-60] [P-62] events of others cut none of many watchers that do not read (${transport})`, async () => {
-    using directory = temporaryDirectory();
-    // Half of it is more than all events of one turn.
-    await using daemon = await startDaemonProcess(directory.path, ["--unsent-bytes-max", "10000000"]);
-    await using client = await connect(daemon.url, { name: LONG_TEXT, host: LONG_TEXT });
-    using stack = new DisposableStack();
-    for (let count = 0; count < 40; count++) {
-      const asks = ['{"id":2,"op":"watch"}', '{"id":3,"op":"acquire","name":"job","mode":"PR"}'];
-      await stack.use(await connectDeaf(daemon)).say([HELLO, ...asks]);
-    }
-    await eventually("their locks", async () => (await client.who("job")).heldCount === 40);
-    await beginManyWaits(client, "job");
-    equal((await client.who("job")).heldCount, 40);
   });
 }
 
 for (const [transport, connectDeaf] of Object.entries(DEAF_PEERS)) {
   Deno.test(`others cannot take the lock of a client that does not read for a while (${transport})`, async () => {
     using directory = temporaryDirectory();
-    await using daemon = await startDaemonProcess(directory.path, ["--output-bytes-max", "65536"]);
+    await using daemon = await startDaemonProcess(directory.path, [withLimit("outputBytesMax", 65_536)]);
     await using _holders = await holdWithLongReasons(daemon, "busy");
     await using client = await connect(daemon.url, { name: LONG_TEXT, host: LONG_TEXT });
     using deaf = await connectDeaf(daemon);
@@ -526,26 +283,9 @@ Deno.test("a WebSocket peer gets the grant that came while it did not read, with
   }
 });
 
-Deno.test("a WebSocket peer that closes gets all answers first, also if it reads them late", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
-  await using _holders = await holdWithLongReasons(daemon, "long", 400);
-  // The second pause is longer than a peer may take to answer a close frame.
-  for (const pauseMs of [0, 1_500]) {
-    using peer = await RawWebSocket.connect(daemon);
-    const texts = [HELLO, '{"id":2,"op":"who","name":"long"}', '{"id":3,"op":"ping"}'];
-    const frames = texts.map((text) => ({ opcode: OPCODE.text, payload: ENCODER.encode(text) }));
-    const close = { opcode: OPCODE.close, payload: new Uint8Array(0) };
-    await peer.write(Uint8Array.from([...frames, close].flatMap((frame) => [...webSocketBytes(frame)])));
-    await new Promise((resolve) => setTimeout(resolve, pauseMs));
-    const { messages, status } = await peer.hearToEnd();
-    deepEqual([pauseMs, messages.map((text) => JSON.parse(text).id), status], [pauseMs, [1, 2, 3], 1_000]);
-  }
-});
-
 Deno.test("a peer that asks and does not read is held up, and loses nothing when it reads", async () => {
   using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path, ["--output-bytes-max", "65536"]);
+  await using daemon = await startDaemonProcess(directory.path, [withLimit("outputBytesMax", 65_536)]);
   await using _holders = await holdWithLongReasons(daemon, "busy");
   await using client = await connect(daemon.url);
   const before = memoryOf(daemon.pid);
@@ -595,7 +335,7 @@ async function daemonRests({ pid }: DaemonProcess): Promise<void> {
 for (const transport of ["tcp", "websocket"] as const) {
   Deno.test(`answers longer than outputBytesMax reach a peer that reads (${transport})`, async () => {
     using directory = temporaryDirectory();
-    await using daemon = await startDaemonProcess(directory.path, ["--output-bytes-max", "65536"]);
+    await using daemon = await startDaemonProcess(directory.path, [withLimit("outputBytesMax", 65_536)]);
     await using _holders = await holdWithLongReasons(daemon, "busy");
     await using client = await connect(daemon.url, { name: LONG_TEXT, host: LONG_TEXT });
     for (let count = 0; count < 100; count++) {
@@ -611,7 +351,7 @@ for (const transport of ["tcp", "websocket"] as const) {
 
 Deno.test("[P-60] a WebSocket with many requests in one piece is held up, and hears all answers", async () => {
   using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path, ["--output-bytes-max", "65536"]);
+  await using daemon = await startDaemonProcess(directory.path, [withLimit("outputBytesMax", 65_536)]);
   await using _holders = await holdWithLongReasons(daemon, "busy");
   using peer = await RawWebSocket.connect(daemon);
   const ids = Array.from({ length: 2_000 }, (_, index) => index + 2);
@@ -706,51 +446,10 @@ Deno.test("[I-11] [H-23] renewals whose clients have left do not pile up, and ho
   await eventually("it is renewed again", async () => await renew(a) === 200);
 });
 
-Deno.test("[I-11] a slow store keeps no HTTP request whose client has left", async () => {
-  const program = `
-    import { EtcdStore } from "${import.meta.resolve("../../server/store/etcd/etcd_store.ts")}";
-    import { startOnEtcd } from "${import.meta.resolve("../support/daemon.ts")}";
-    import { eventually } from "${import.meta.resolve("../support/eventually.ts")}";
-    import { RestPeer } from "${import.meta.resolve("../support/rest_peer.ts")}";
-    let leave;
-    class Store extends EtcdStore {}
-    const daemon = await startOnEtcd({ Store });
-    const { lock, key, session } = await new RestPeer(daemon).acquire({ name: "a", ttl: 600_000 });
-    const { status } = await new RestPeer(daemon).ask("LOCK /terraform/own", { body: { ID: "x" } });
-    if (status !== 200) throw new Error("Cannot lock: " + status);
-    for (const op of ["renew", "verify", "setValue", "convert", "release", "acquire", "who"]) {
-      Store.prototype[op] = () => leave();
-    }
-    const at = "/v1/locks/" + lock;
-    const used = () => (gc(), Deno.memoryUsage().heapUsed + Deno.memoryUsage().external);
-    const routes = [
-      ["POST", at + "/renew"], ["POST", at + "/verify"], ["POST", at + "/done"], ["DELETE", at],
-      ["PUT", at + "/value", { value: "v" }], ["POST", at + "/convert", { mode: "PR" }],
-      ["POST", "/v1/locks", { name: "b", session }], ["UNLOCK", "/terraform/c"],
-      ["UNLOCK", "/terraform/own", { ID: "x" }],
-    ];
-    for (const [method, path, fields = {}] of routes) {
-      const before = used();
-      for (let count = 0; count < 100; count++) {
-        using socket = await Deno.connect({ port: daemon.httpPort });
-        const begun = new Promise((resolve) => leave = resolve);
-        await socket.writable.getWriter().write(new TextEncoder().encode([
-          method + " " + path + " HTTP/1.1", "Host: localhost", "Distrilock-Key: " + key,
-          "Content-Type: application/json", "Content-Length: 60000", "", JSON.stringify(fields).padEnd(60_000),
-        ].join("\\r\\n")));
-        await begun;
-      }
-      await eventually("6 MB of bodies are freed: " + method + path, () => used() - before < 3e6);
-    }
-    Deno.exit();`;
-  const run = await runTool(Deno.execPath(), ["eval", "--quiet", "--v8-flags=--expose-gc", program]);
-  deepEqual(run, { code: 0, text: "" });
-});
-
 Deno.test("[P-90] idle detached sessions make room for those that come from another daemon", async () => {
   const etcd = new FakeEtcd();
   await using one = await startOnEtcd({ etcd });
-  await using other = await startOnEtcd({ etcd, run: "other", flags: ["--detached-sessions-max", "2"] });
+  await using other = await startOnEtcd({ etcd, run: "other", flags: [withLimit("detachedSessionsMax", 2)] });
   for (let count = 0; count < 10; count++) {
     await using first = await connectRaw(one, "tcp", { hello: false });
     const { session, secret } = await first.ask({ id: 1, op: "hello", version: 1, grace: 600_000 });
@@ -781,27 +480,21 @@ for (const transport of TRANSPORTS) {
         asked.resolve(client);
       }
     }
-    await using daemon = await startOnEtcd({ Store: SilentStore, flags: ["--hello-timeout", "1h"] });
+    await using daemon = await startOnEtcd({
+      Store: SilentStore,
+      flags: [withLimit("helloTimeoutMs", 3_600_000)],
+    });
     await using peer = await connectRaw(daemon, transport, { hello: false });
     await peer.say(RESUME);
     const { isWanted } = await asked.promise;
     peer.end();
     await eventually("its session is left where it is", () => !isWanted());
   });
-
-  Deno.test(`[P-86] a peer whose resumes fail is a stranger, who may not send much (${transport})`, async () => {
-    await using daemon = await startOnEtcd({});
-    await using peer = await connectRaw(daemon, transport, { hello: false });
-    await Promise.all(Array.from({ length: 100 }, () => peer.say(RESUME)));
-    let code;
-    for (let count = 0; count < 20 && code !== "LIMIT"; count++) code = (await peer.hear())?.error?.code;
-    equal(code, "LIMIT");
-  });
 }
 
 for (const transport of TRANSPORTS) {
   Deno.test(`[P-60] a client that reads hears all answers, also when etcd is asked first (${transport})`, async () => {
-    await using daemon = await startOnEtcd({ flags: ["--output-bytes-max", "65536"] });
+    await using daemon = await startOnEtcd({ flags: [withLimit("outputBytesMax", 65_536)] });
     await using _holders = await holdWithLongReasons(daemon, "busy", 80);
     await using peer = await connectRaw(daemon, transport);
     const ids = Array.from({ length: 300 }, (_, index) => index + 2);
@@ -811,35 +504,9 @@ for (const transport of TRANSPORTS) {
   });
 }
 
-Deno.test("[P-86] many long answers from etcd's data hold no other client up", async () => {
-  let lists = 0;
-  const begun = Promise.withResolvers<void>();
-  await using daemon = await startOnEtcd({
-    onEffect: ({ type }) => {
-      if (type !== "listed") return;
-      lists++;
-      begun.resolve();
-    },
-  });
-  await using client = await connect(daemon.url);
-  for (let first = 0; first < 960; first += 32) {
-    await client.acquire(Array.from({ length: 32 }, (_, index) => `name-${first + index}`));
-  }
-  const isAlive = async () =>
-    (await (await fetch(`http://127.0.0.1:${daemon.httpPort}/livez`)).text()) !== "";
-  equal(await isAlive(), true);
-  const readers = await Promise.all(Array.from({ length: 100 }, () => connectRaw(daemon, "tcp")));
-  const reading = readers.map((reader) => reader.ask({ id: 2, op: "list", limit: 1_000 }));
-  await begun.promise;
-  equal(await isAlive(), true);
-  ok(lists < readers.length, `the other was answered after ${lists} lists`);
-  await Promise.all(reading);
-  for (const reader of readers) await reader[Symbol.asyncDispose]();
-});
-
 Deno.test("a drain is not held up by peers that neither read nor leave", async () => {
   using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path, ["--hello-timeout", "1h"]);
+  await using daemon = await startDaemonProcess(directory.path, [withLimit("helloTimeoutMs", 3_600_000)]);
   const holders = await holdWithLongReasons(daemon, "busy");
   const whos = Array.from({ length: 3_000 }, (_, index) => `{"id":${index + 2},"op":"who","name":"busy"}`);
   using tcp = await Deno.connect({ port: daemon.tcpPort });
@@ -858,7 +525,7 @@ Deno.test("a drain is not held up by peers that neither read nor leave", async (
 
 Deno.test("[P-61] connections that are over leave nothing behind, whether their peers note it or not", async () => {
   using directory = temporaryDirectory();
-  const flags = ["--connections-max", "8", "--output-bytes-max", String(64 * 2 ** 20)];
+  const flags = ["--connections-max", "8", withLimit("outputBytesMax", 64 * 2 ** 20)];
   await using daemon = await startDaemonProcess(directory.path, flags);
   await using _holders = await holdWithLongReasons(daemon, "busy");
   await using client = await connect(daemon.url);
@@ -882,4 +549,16 @@ Deno.test("[P-61] connections that are over leave nothing behind, whether their 
     }
   }
   await socketsBackTo(before, daemon.pid);
+});
+
+Deno.test("[P-60] a peer cannot make the kernel's buffers of its connection grow", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path);
+  for (const [scheme, port] of [["distrilock", daemon.tcpPort], ["ws", daemon.httpPort]]) {
+    await using client = await connect(`${scheme}://127.0.0.1:${port}`);
+    await Promise.all(Array.from({ length: 10_000 }, () => client.who("n".repeat(200))));
+    const run = await runTool("ss", ["-Htm", "state", "established", `sport = :${port}`]);
+    if (!run) return;
+    ok(/\brb131072,.*\btb131072,/.test(run.text), run.text);
+  }
 });

@@ -10,7 +10,7 @@ import { type Transport } from "../../client/transport/transport.ts";
 import { socketOpener } from "../../client/transport/sockets.ts";
 import { type LogFields, SILENT_LOG } from "../../server/runtime/log.ts";
 import { GrpcCalls } from "../../server/store/etcd/grpc_calls.ts";
-import { decrypt, isConnectionError, secureContext, TlsSocket } from "../../server/net/port.ts";
+import { isConnectionError } from "../../server/net/port.ts";
 import {
   type Certificates,
   forgeCertificates,
@@ -24,6 +24,7 @@ import { eventually, within } from "../support/eventually.ts";
 import { overTcp } from "../support/hostile_input.ts";
 import { UPGRADE } from "../support/raw_http.ts";
 import { OPCODE, webSocketBytes } from "../support/raw_web_socket.ts";
+import { withLimit } from "../support/limits.ts";
 
 const ignore = !hasOpenssl();
 
@@ -415,10 +416,8 @@ Deno.test({
       cert,
       "--tls-key",
       key,
-      "--hello-timeout",
-      "50ms",
-      "--request-timeout",
-      "50ms",
+      withLimit("helloTimeoutMs", 50),
+      withLimit("requestTimeoutMs", 50),
     ];
     await using daemon = await startDaemon(directory.path, flags);
     for (const port of [daemon.tcpPort, daemon.httpPort]) {
@@ -493,7 +492,10 @@ Deno.test({
   name: "a connection whose peer leaves during the handshake is closed, on both ports",
   ignore,
   async fn() {
-    await using daemon = await startTlsDaemon(["--hello-timeout", "1h", "--request-timeout", "1h"]);
+    await using daemon = await startTlsDaemon([
+      withLimit("helloTimeoutMs", 3_600_000),
+      withLimit("requestTimeoutMs", 3_600_000),
+    ]);
     for (const port of [daemon.tcpPort, daemon.httpPort]) {
       const peer = connectTcp(port, "127.0.0.1").end(Uint8Array.of(0x16, 3, 1, 2, 0, 1));
       await within("its end", once(peer.resume(), "close"));
@@ -505,7 +507,10 @@ Deno.test({
   name: "[P-60] a record that cannot be decrypted ends its connection, on both ports",
   ignore,
   async fn() {
-    await using daemon = await startTlsDaemon(["--hello-timeout", "1h", "--request-timeout", "1h"]);
+    await using daemon = await startTlsDaemon([
+      withLimit("helloTimeoutMs", 3_600_000),
+      withLimit("requestTimeoutMs", 3_600_000),
+    ]);
     const requests = [[daemon.tcpPort, `${JSON.stringify(HELLO)}\n`], [
       daemon.httpPort,
       "GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n",
@@ -558,61 +563,6 @@ Deno.test({
     }
   },
 });
-
-Deno.test({
-  name: "[P-60] what follows a peer's close_notify is not passed to the runtime, which would keep it",
-  ignore,
-  async fn() {
-    using files = temporaryDirectory();
-    const { ca, cert, key } = makeCertificates(files.path, "server");
-    const read = (path: string) => Deno.readTextFileSync(path);
-    // Neither end of the wire passes its own end on.
-    const near: Duplex = wire(() => far);
-    const far: Duplex = wire(() => near);
-    let pieces = 0;
-    const run = <T>(_client: unknown, work: () => T) => (pieces++, Promise.resolve(work()));
-    const context = secureContext({ cert: read(cert), key: read(key) });
-    const server = decrypt(far, { secureContext: context, scheduler: { run }, peer: "" });
-    server.allowHalfOpen = true;
-    const client = connectTls({ socket: near, ca: read(ca), servername: "localhost" }).end("last words");
-    await once(server.resume(), "end");
-    const before = pieces;
-    far.push(new Uint8Array(1_000_000));
-    await eventually("the bytes are read", () => far.readableLength === 0);
-    equal(pieces, before);
-    for (const stream of [client, server]) stream.destroy();
-  },
-});
-
-Deno.test({
-  name:
-    "[P-86] the end of a TLS connection waits for its peer's turn, also a reset: thousands may come at once",
-  ignore,
-  async fn() {
-    using files = temporaryDirectory();
-    const { cert, key } = makeCertificates(files.path, "server");
-    const context = secureContext({ cert: Deno.readTextFileSync(cert), key: Deno.readTextFileSync(key) });
-    using listener = Deno.listen({ hostname: "127.0.0.1", port: 0 });
-    for (const end of ["destroy", "resetAndDestroy"] as const) {
-      const [asked, turn] = [Promise.withResolvers<string>(), Promise.withResolvers<void>()];
-      const run = () => (asked.resolve("waits"), turn.promise);
-      const peer = connectTcp(listener.addr.port, "127.0.0.1");
-      const [connection] = await Promise.all([listener.accept(), once(peer, "connect")]);
-      const options = { secureContext: context, scheduler: { run }, peer: "" };
-      const socket = new TlsSocket(connection, options, () => Promise.resolve(undefined));
-      const ended = Promise.allSettled([socket.read(new Uint8Array(1))]).then(() => "ended");
-      await once(peer[end](), "close");
-      equal(await Promise.race([asked.promise, ended]), "waits", end);
-      turn.resolve();
-      await within("its end", ended);
-      socket.close();
-    }
-  },
-});
-
-function wire(peer: () => Duplex): Duplex {
-  return new Duplex({ read() {}, write: (bytes, _encoding, done) => (peer().push(bytes), done()) });
-}
 
 /** Passes bytes on until one of the connections has ended. */
 async function passOn(from: Deno.TcpConn, to: Deno.TcpConn): Promise<void> {

@@ -9,13 +9,14 @@ import { EtcdCluster } from "./etcd_cluster.ts";
 import type { Random } from "./random.ts";
 import { StormPlayers } from "./storm_players.ts";
 import { Wire } from "./wire.ts";
+import { withLimit } from "./limits.ts";
 
 /** How long the daemons of a storm rely on their last word from etcd, in milliseconds. */
 const STORM_LEASE_MS = 3_000;
 /** How long its clients outlive a connection, in milliseconds: patience for busy machines. */
 export const GRACE_MS = 15_000;
 const FLAGS = [
-  ...["--etcd-lease", `${STORM_LEASE_MS}ms`, "--etcd-call", "1s"],
+  ...["--etcd-lease", `${STORM_LEASE_MS}ms`, withLimit("etcdCallMs", 1_000)],
   ...["--heartbeat", "500ms", "--drain-timeout", "5s"],
 ];
 

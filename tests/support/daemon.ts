@@ -8,7 +8,6 @@ import { ok } from "node:assert/strict";
 import { globSync } from "node:fs";
 import { fileURLToPath } from "node:url";
 import { Libc } from "../../ffi/libc.ts";
-import { readConfig } from "../../server/config/config.ts";
 import { type Clock, SYSTEM_CLOCK } from "../../server/runtime/clock.ts";
 import { SILENT_LOG } from "../../server/runtime/log.ts";
 import { Daemon, type DaemonOptions } from "../../server/daemon.ts";
@@ -19,10 +18,12 @@ import { EtcdStore } from "../../server/store/etcd/etcd_store.ts";
 import type { StoreEffect } from "../../server/store/store.ts";
 import { eventually } from "./eventually.ts";
 import { FakeEtcd } from "./fake_etcd.ts";
+import { isOverride, readTestConfig } from "./limits.ts";
 import { BOUND } from "./tools.ts";
 import { freePorts } from "./ports.ts";
 
 const MAIN = fileURLToPath(new URL("../../server/main.ts", import.meta.url));
+const MAIN_WITH_OVERRIDES = fileURLToPath(new URL("./limits.ts", import.meta.url));
 const PROGRAM = fileURLToPath(new URL("../../", import.meta.url));
 const ANY_PORTS = ["--address", "127.0.0.1:0", "--http-address", "127.0.0.1:0"];
 
@@ -61,7 +62,7 @@ export async function startDaemon(
   flags: readonly string[] = [],
   options: Partial<DaemonOptions> = {},
 ): Promise<StartedDaemon> {
-  const config = readConfig([...ANY_PORTS, ...storeFlags(directory, flags)], () => undefined, () => "");
+  const config = readTestConfig([...ANY_PORTS, ...storeFlags(directory, flags)]);
   const remembered: History[] = [];
   // Else a test would have to send its bytes within so short a time, however busy the machine is.
   const clock = config.limits.helloTimeoutMs <= 200 ? steppingClock() : undefined;
@@ -171,7 +172,7 @@ export async function startDaemonProcess(
       "--quiet",
       ...daemonPermissions(directory, through.length > 0),
       ...morePermissions,
-      MAIN,
+      flags.some(isOverride) ? MAIN_WITH_OVERRIDES : MAIN,
       ...ports,
       ...storeFlags(directory, flags),
     ],

@@ -18,6 +18,7 @@ import { NetSpaces, NO_SPACES } from "./net_spaces.ts";
 import type { Random } from "./random.ts";
 import { pause, StormPlayers } from "./storm_players.ts";
 import { freePorts } from "./ports.ts";
+import { withLimit } from "./limits.ts";
 
 const PLAYERS = 6;
 const RELAYS = 2;
@@ -27,7 +28,7 @@ const GRACE_MS = 15_000;
 /** The same of victims, who wait for it to be over. */
 const VICTIM_GRACE_MS = 3_000;
 const FLAGS = [
-  ...["--etcd-lease", "3000ms", "--etcd-call", "1s"],
+  ...["--etcd-lease", "3000ms", withLimit("etcdCallMs", 1_000)],
   ...["--heartbeat", "500ms", "--drain-timeout", "5s"],
 ];
 /**

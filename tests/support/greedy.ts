@@ -22,24 +22,17 @@ interface Kind {
   readonly encode: (requests: readonly string[]) => Uint8Array<ArrayBuffer>;
   /** What is once in each answer. */
   readonly mark: string;
-  /** Whether it is hung up on soon, and comes again. */
-  readonly isStranger?: boolean;
   /** How many connections it opens at a time, only to close them: each counts as an answer. */
   readonly connects?: number;
 }
 
 const HELLO = '{"id":1,"op":"hello","version":1}';
-/** How Go begins a stream of the original's requests, in hexadecimal. */
-const GOB_REQUEST_TYPE =
-  "54ff810301010b4c6f636b5265717565737401ff82000104010c56657273696f6e4d616a6f72010600010c56657273696f6e4d" +
-  "696e6f720106000107436f6d6d616e6401060001084c6f636b4e616d65010c000000";
 const NATIVE = {
   port: "tcpPort",
   opening: ENCODER.encode(`${HELLO}\n`),
   encode: asLines,
   mark: "\n",
 } as const;
-const STRANGER = { ...NATIVE, opening: ENCODER.encode("{}\n"), isStranger: true } as const;
 const HTTP = {
   port: "httpPort",
   opening: new Uint8Array(0),
@@ -52,24 +45,12 @@ const KINDS = {
   pairs: { ...NATIVE, requests: lockAndUnlock },
   /** Lists all names. */
   lists: { ...NATIVE, requests: (id) => [`{"id":${id},"op":"list","limit":1000}`] },
-  /** Has said no hello, and no request. */
-  strangers: { ...STRANGER, requests: () => ["{}"] },
-  /** The same with many empty lines. */
-  "empty lines": { ...STRANGER, requests: () => ["\n".repeat(100) + "{}"] },
   /** Comes and goes. */
-  connects: { ...STRANGER, requests: () => [], connects: 400 },
+  connects: { ...NATIVE, requests: () => [], connects: 400 },
   "text lines": {
     ...NATIVE,
     opening: ENCODER.encode("HELLO 1 n\n"),
     requests: (id, client) => [`TRY greedy/${client}/${id} 10000 n`, `OFF greedy/${client}/${id} n`],
-  },
-  /** Asks for long names that are no text, in the gob of the original distrilock: each answer repeats one. */
-  gob: {
-    port: "tcpPort",
-    opening: Uint8Array.fromHex(GOB_REQUEST_TYPE),
-    requests: () => [`fe0fabff820201010101fe0fa0${"ff".repeat(4_000)}00`],
-    encode: (requests) => Uint8Array.fromHex(requests.join("")),
-    mark: "invalid lock name",
   },
   websocket: {
     port: "httpPort",
@@ -85,19 +66,6 @@ const KINDS = {
   },
   /** Asks whether the daemon is healthy. */
   "health checks": { ...HTTP, requests: () => ["GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n"] },
-  /** Says nothing but line ends between its requests. */
-  "line ends": {
-    ...HTTP,
-    requests: () => ["\r\n".repeat(1_000) + "GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n"],
-  },
-  /** Sends bodies in chunks of one byte. */
-  chunks: {
-    ...HTTP,
-    requests: () => [
-      "GET /livez HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n" +
-      "1\r\na\r\n".repeat(2_000) + "0\r\n\r\n",
-    ],
-  },
 } as const satisfies Readonly<Record<string, Kind>>;
 
 /** What greedy clients do. */
@@ -161,22 +129,18 @@ function joined(parts: readonly Uint8Array[]): Uint8Array<ArrayBuffer> {
   return bytes;
 }
 
-/** One greedy client; returns only when it is a stranger, and was hung up on. */
+/** One greedy client; never returns. */
 async function beGreedy({ place, kind, answers, caCerts }: Order, client: number): Promise<void> {
-  const { port, upgrade, opening, requests, encode, mark, isStranger, connects }: Kind = KINDS[kind];
+  const { port, upgrade, opening, requests, encode, mark, connects }: Kind = KINDS[kind];
   const address = { hostname: "localhost", port: place[port] };
   const comeAndGo = async () => {
     for (;; Atomics.add(answers, 0, 1)) (await Deno.connect({ ...address, hostname: "127.0.0.1" })).close();
   };
   if (connects !== undefined) await Promise.all(Array.from({ length: connects }, comeAndGo));
   using socket = caCerts ? await Deno.connectTls({ ...address, caCerts }) : await Deno.connect(address);
-  const orEnd = (error: Error) => {
-    if (!isStranger) throw error;
-    return null;
-  };
   const write = async (bytes: Uint8Array) => {
     for (let sent = 0; sent < bytes.length;) {
-      sent += await socket.write(bytes.subarray(sent)).catch(orEnd) ?? Infinity;
+      sent += await socket.write(bytes.subarray(sent));
     }
   };
   let [id, owed, saying] = [2, 0, Promise.resolve()];
@@ -198,8 +162,7 @@ async function beGreedy({ place, kind, answers, caCerts }: Order, client: number
   const pieceLength = sayMore();
   sayMore();
   for (let rest = "";;) {
-    const count = await socket.read(buffer).catch(orEnd);
-    if (count === null && isStranger) return;
+    const count = await socket.read(buffer);
     if (count === null) throw new Error(`a greedy client of ${kind} was hung up on`);
     const parts = (rest + decoder.decode(buffer.subarray(0, count))).split(mark);
     rest = (parts.at(-1) as string).slice(1 - mark.length || Infinity);
@@ -212,9 +175,6 @@ async function beGreedy({ place, kind, answers, caCerts }: Order, client: number
 if (import.meta.main) {
   addEventListener("message", (event) => {
     const { data } = event as MessageEvent<Order>;
-    const goOn = async (client: number) => {
-      for (;;) await beGreedy(data, client);
-    };
-    for (let client = 0; client < data.clients; client++) void goOn(client);
+    for (let client = 0; client < data.clients; client++) void beGreedy(data, client);
   });
 }

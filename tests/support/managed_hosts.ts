@@ -8,10 +8,19 @@ import { GrpcMembership } from "../../server/store/etcd/grpc_calls.ts";
 import { type DaemonProcess, startDaemonProcess } from "./daemon.ts";
 import { eventually, within } from "./eventually.ts";
 import { freePairs } from "./ports.ts";
+import { withLimit } from "./limits.ts";
 
 /** Quick elections, as all settings of etcd that the daemon does not make: by etcd's own variables. */
 const ENVIRONMENT = { ETCD_HEARTBEAT_INTERVAL: "50", ETCD_ELECTION_TIMEOUT: "500" };
-const FLAGS = ["--etcd-lease", "3s", "--etcd-call", "1s", "--heartbeat", "500ms", "--drain-timeout", "5s"];
+const FLAGS = [
+  "--etcd-lease",
+  "3s",
+  withLimit("etcdCallMs", 1_000),
+  "--heartbeat",
+  "500ms",
+  "--drain-timeout",
+  "5s",
+];
 
 /** Longer than any start that ends, in milliseconds. */
 const START_MS = 60_000;

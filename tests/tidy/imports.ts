@@ -46,7 +46,7 @@ export const FLOORS: readonly Floor[] = [
   { place: "server/session/", may: UNDER_SESSION },
   {
     place: "server/api/",
-    may: ["server/api/", "server/net/", "server/web/", "server/observe/", ...UNDER_SESSION],
+    may: ["server/api/", "server/web/", "server/observe/", ...UNDER_SESSION],
   },
   // Runs in browsers; of the daemon it knows the types of its answers, in comments.
   { place: "server/web/", may: ["server/web/"] },
@@ -55,7 +55,7 @@ export const FLOORS: readonly Floor[] = [
     place: "server/net/in_process.ts",
     may: ["client/transport/transport.ts", "server/net/", "server/api/", ...UNDER_SESSION],
   },
-  { place: "server/net/", may: ["server/net/", "server/api/", ...UNDER_SESSION] },
+  { place: "server/net/", may: ["server/net/", "server/config/", "server/api/", ...UNDER_SESSION] },
   {
     // Looks on at sessions, and counts the calls that a store makes: over both, and under what shows it.
     place: "server/observe/",

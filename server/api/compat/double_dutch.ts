@@ -9,20 +9,18 @@ import { LIFE_MS_MAX, LIFE_MS_MIN } from "../../../client/protocol/limits.ts";
 import { escapedNameFault, lockNameOf, textOf } from "../../../client/protocol/names.ts";
 import { shown } from "../../../client/protocol/codec.ts";
 import { epochMsOf } from "../../runtime/clock.ts";
-import { wantsFalse } from "../../net/port.ts";
 import { type HttpLock, type HttpLocks, isSameText } from "../rest/locks.ts";
 import { badRequest, Refusal, retryAfter, STATUS_OF } from "../rest/problem.ts";
 import {
-  type Answer,
   callerOf,
   ESCAPES,
   type HttpClient,
   type HttpRequest,
-  json,
   percentDecoded,
   TTL_MS_DEFAULT,
 } from "../rest/request.ts";
-import type { HttpParts, Routes } from "../rest/routes.ts";
+import { type Answer, json } from "../rest/response.ts";
+import type { HttpParts, Routes } from "../rest/context.ts";
 
 /** Returns the handlers of `/getLock`, `/releaseLock`, `/getlock`, `/releaselock` and `/status`. */
 export function dutchRoutes(parts: HttpParts, locks: HttpLocks): Routes {
@@ -73,6 +71,15 @@ async function answerText(work: () => Promise<string>): Promise<Answer> {
     }
     return { status: 200, headers: TEXT, body: "false" };
   }
+}
+
+/**
+ * Whether a path or request line belongs to DoubleDutch's old API, whose clients treat every body other than
+ * `false` as a lock key [D-1].
+ */
+export function wantsFalse(request: string): boolean {
+  // A misconfigured base URL may add a prefix. Under /v1 and /terraform the text is part of a lock name.
+  return !/^([A-Z]+ )?\/(v1|terraform)\//.test(request) && /\/(get|release)Lock([/? ]|$)/.test(request);
 }
 
 /** Gives any error at a path of the old form the body `false`, also one that no route has seen. */
@@ -176,7 +183,7 @@ class DutchLocks {
       const message = `Cannot release ${name}: nobody holds it with that key`;
       throw new Refusal({ code: "NOT_HELD", message });
     }
-    await request.unlessLeft(this.#locks.release(lock));
+    await this.#locks.release(lock);
     return "released";
   }
 

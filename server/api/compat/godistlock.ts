@@ -103,10 +103,6 @@ export class TextConversation implements Conversation, SessionListener {
     return this.#session !== undefined;
   }
 
-  get account(): string | undefined {
-    return this.#session?.access.account;
-  }
-
   get backlog(): Promise<void> | undefined {
     return this.#behind?.promise ?? this.#session?.backlog;
   }
@@ -120,7 +116,7 @@ export class TextConversation implements Conversation, SessionListener {
     if (command.verb === "AUTH") return this.#authenticate(command);
     const access = this.#sessions.gate.identify(this.#accessKey, this.#wire.peer);
     if (!isAccess(access)) return this.#turnAway(command.nonce, access);
-    const excess = this.#wire.countFor?.(access.account);
+    const excess = this.#wire.admit(access.account);
     if (excess) return this.#endWith(command.nonce, excess, CLOSE.policy);
     this.#session = this.#sessions.open(this, profileAt(this.#wire, CLIENT), {
       access,
@@ -169,7 +165,7 @@ export class TextConversation implements Conversation, SessionListener {
       this.#wire.send(line);
     }
     // In a turn of its own, since the store must not be called back now.
-    if (isAnew || this.#behind?.request === request) void this.#wire.answer(() => this.#goOn(request, asked));
+    if (isAnew || this.#behind?.request === request) void this.#wire.defer(() => this.#goOn(request, asked));
   }
 
   /** Carries out what has waited for the answer to a request. */

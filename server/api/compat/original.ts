@@ -146,10 +146,6 @@ export class LegacyConversation implements Conversation, SessionListener {
     return this.#access !== undefined;
   }
 
-  get account(): string | undefined {
-    return this.#access?.account;
-  }
-
   /** Requests are carried out one at a time: a release needs the result of its acquire. */
   get backlog(): Promise<void> | undefined {
     return this.#asked.size === 0 ? undefined : (this.#answered ??= Promise.withResolvers<void>()).promise;
@@ -175,7 +171,7 @@ export class LegacyConversation implements Conversation, SessionListener {
   /** Opens its session; or refuses `request`, and closes the connection. */
   #open(access: Access, request: LegacyRequest): Session | undefined {
     const wire = this.#wire;
-    const excess = wire.countFor?.(access.account);
+    const excess = wire.admit(access.account);
     this.#access = access;
     this.#session = excess
       ? undefined

@@ -12,8 +12,9 @@ import type { Party } from "../../../client/protocol/messages.ts";
 import type { Access } from "../../session/access.ts";
 import { askOnce, type HttpLocks } from "../rest/locks.ts";
 import { badRequest, Refusal } from "../rest/problem.ts";
-import { callerOf, type HttpRequest, json, readRest, readRestAcquire } from "../rest/request.ts";
-import type { HttpParts, Routes } from "../rest/routes.ts";
+import { callerOf, type HttpRequest, readRest, readRestAcquire } from "../rest/request.ts";
+import { json } from "../rest/response.ts";
+import type { HttpParts, Routes } from "../rest/context.ts";
 
 /** Default `ttl` of a state lock, in milliseconds: longer than an apply, since nothing renews it. */
 const STATE_TTL_MS_DEFAULT = 24 * 3_600_000;
@@ -24,7 +25,7 @@ export function terraformRoutes(parts: HttpParts, locks: HttpLocks): Routes {
   return {
     "LOCK /terraform/*": async (request) => {
       const caller = callerOf(request, gate);
-      const { ID, Operation: reason, Who, Version = "" } = await request.bodyFields(limits);
+      const { ID, Operation: reason, Who, Version = "" } = request.bodyFields();
       if (typeof ID !== "string" || !/^[!-~]{1,64}$/.test(ID)) {
         throw badRequest("Cannot read field ID: want 1 to 64 printable ASCII characters");
       }
@@ -58,12 +59,12 @@ export function terraformRoutes(parts: HttpParts, locks: HttpLocks): Routes {
     },
     "UNLOCK /terraform/*": async (request) => {
       const caller = callerOf(request, gate);
-      const { ID } = await request.bodyFields(limits);
+      const { ID } = request.bodyFields();
       if (ID !== undefined && typeof ID !== "string") throw badRequest("Cannot read field ID: want a text");
       const name = nameOf(request);
       const key = replayKeyOf(name, String(ID));
       const own = locks.repeated(caller, key) ?? await locks.foundBy({ caller, signal: request.signal }, key);
-      if (own) await request.unlessLeft(locks.release(own));
+      if (own) await locks.release(own);
       else if (ID !== undefined && locks.hasEnded(caller, key)) {
         throw new Refusal({ code: "NOT_HELD", message: `Cannot unlock ${name}: its lock has ended` });
       } else await forceUnlock(parts, { caller, name, id: ID, signal: request.signal });

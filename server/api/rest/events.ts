@@ -5,8 +5,6 @@
  *
  * @module
  */
-import { Buffer } from "node:buffer";
-import type { ServerResponse } from "node:http";
 import { SILENT_BEATS_MAX } from "../../../client/protocol/limits.ts";
 import { Shares } from "../../runtime/shares.ts";
 import { happeningText } from "../conversation.ts";
@@ -15,8 +13,9 @@ import type { Session, SessionListener } from "../../session/session.ts";
 import type { WatchEffect, WatchEvent, WatchResync } from "../../session/watches.ts";
 import type { Effect } from "../../store/store.ts";
 import { Refusal } from "./problem.ts";
-import { type Answer, type HttpClient, type HttpRequest, readRest, type StreamBody } from "./request.ts";
-import type { HttpParts } from "./routes.ts";
+import { type HttpClient, type HttpRequest, readRest } from "./request.ts";
+import { type Answer, ResponseStream } from "./response.ts";
+import type { HttpParts } from "./context.ts";
 
 export class EventStreams {
   readonly #parts: HttpParts;
@@ -94,13 +93,6 @@ const UNKNOWN_SEQ = 999_999_999_999_999;
 /** The id of the only watch of the session. */
 const WATCH = 1;
 
-/** A longer event counts as several for `eventReplayMax`, in characters: one may take 10 KB of memory. */
-const EVENT_CHARS = 512;
-
-function weightOf(told: Told): number {
-  return told.type === "resync" ? 1 : Math.ceil(happeningText(told.happening).length / EVENT_CHARS);
-}
-
 /** Who reads a stream, and the last event that it has. */
 interface Position {
   readonly access: Access;
@@ -135,12 +127,8 @@ class EventStream implements SessionListener {
   readonly #parts: HttpParts;
   readonly #options: EventStreamOptions;
   readonly #memory: Told[] = [];
-  /** For how many events those of the replay buffer count. */
-  #weight = 0;
   #session: Session | undefined;
-  #reader: Reader | undefined;
-  /** Answers that wait for their turn to begin. */
-  #comingReaders = 0;
+  #reader: ResponseStream | undefined;
   #refusal: Refusal | undefined;
   #lastSeq = 0;
   /** The timer for the next heartbeat while it is read, and for its end while it is not. */
@@ -151,16 +139,16 @@ class EventStream implements SessionListener {
     this.#parts = parts;
     this.#options = options;
     this.client = options.client;
-    const { sessions, turn } = parts;
+    const { sessions, batch } = parts;
     const refusal = sessions.refusal();
     if (refusal) throw new Refusal(refusal);
     const { caller: access, profile } = options.client;
-    turn(() => {
+    batch(() => {
       this.#session = sessions.open(this, profile, { access, transport: "http" });
       this.#session?.do({ id: WATCH, op: "watch", prefix: options.prefix });
     });
     if (!this.#refusal) return;
-    turn(() => this.#session?.end());
+    batch(() => this.#session?.end());
     throw this.#refusal;
   }
 
@@ -171,44 +159,36 @@ class EventStream implements SessionListener {
   }
 
   get isRead(): boolean {
-    return this.#reader !== undefined || this.#comingReaders > 0;
+    return this.#reader !== undefined;
   }
 
   get unsentBytes(): number {
-    return (this.#reader?.unsentBytes ?? 0) * this.#parts.unsentWeight();
+    return this.#reader?.unsentBytes ?? 0;
   }
 
   /** Returns the body of an answer. The stream counts as read from now on. */
-  body(from: Position): StreamBody {
-    this.#comingReaders++;
-    return (outgoing, setUnsent) => {
-      this.#comingReaders--;
-      this.#tell(new Reader(outgoing, setUnsent), from);
-    };
+  body(from: Position): ResponseStream {
+    const reader = new ResponseStream();
+    this.#tell(reader, from);
+    return reader;
   }
 
   /**
    * Sends a reader all events after `seq`, past and future; only future ones when undefined. A previous
    * reader is disconnected. `access` is that of the reader, which may have another access key by now.
    */
-  #tell(reader: Reader, { access, seq }: Position): void {
-    const { outgoing } = reader;
-    // It has ended since it was asked for. The client asks again.
-    if (!this.#session) return void outgoing.end();
-    // No limit would count what waits for it, however often the stream is resumed.
-    if (this.#reader?.outgoing.writableNeedDrain) this.#reader.outgoing.destroy();
+  #tell(reader: ResponseStream, { access, seq }: Position): void {
+    if (!this.#session) return reader.end();
     this.#stopTelling();
-    const { sessions, turn } = this.#parts;
+    const { sessions, batch } = this.#parts;
     // Earlier events must go into the replay buffer first.
-    turn(() => {
+    batch(() => {
       if (!this.#session) return;
       this.#session.access = access;
       sessions.watches.tellAll(this.#session.id);
     });
     this.#reader = reader;
-    outgoing.on("close", () => this.#detach(reader));
-    // The client may have disconnected before.
-    if (outgoing.destroyed) return this.#detach(reader);
+    void reader.done.then(() => this.#detach(reader));
     this.#beatLater(reader);
     // Not yet the position after the events that follow: the connection may be cut before them.
     reader.write(openingText({ word: this.#options.word, seq: seq ?? this.#lastSeq }));
@@ -229,8 +209,7 @@ class EventStream implements SessionListener {
     if (effect.type !== "event" && effect.type !== "resync") return;
     this.#lastSeq = effect.seq;
     this.#memory.push(effect);
-    this.#weight += weightOf(effect);
-    while (this.#weight > this.#parts.limits.eventReplayMax) this.#weight -= weightOf(this.#memory.shift()!);
+    if (this.#memory.length > this.#parts.limits.eventReplayMax) this.#memory.shift();
     this.#writeEvent(effect);
   }
 
@@ -243,7 +222,7 @@ class EventStream implements SessionListener {
   end(): void {
     const session = this.#session;
     this.#ended();
-    if (session) this.#parts.turn(() => session.end());
+    if (session) this.#parts.batch(() => session.end());
   }
 
   #ended(): void {
@@ -260,17 +239,19 @@ class EventStream implements SessionListener {
    * Sends comments, so that a silent stream stays open, and disconnects a reader that has not read for some
    * heartbeats.
    */
-  #beatLater(reader: Reader): void {
+  #beatLater(reader: ResponseStream, stalledBeats = 0): void {
     const { heartbeatMs } = this.#parts.limits;
     if (heartbeatMs === 0) return;
+    const { chunksRead } = reader;
     this.#timer = setTimeout(() => {
+      const stalled = reader.unsentBytes > 0 && reader.chunksRead === chunksRead ? stalledBeats + 1 : 0;
+      if (stalled >= SILENT_BEATS_MAX) return reader.abort();
       if (reader.unsentBytes === 0) reader.write(HEARTBEAT_TEXT);
-      else if (++reader.idleBeats >= SILENT_BEATS_MAX) return void reader.outgoing.destroy();
-      this.#beatLater(reader);
+      this.#beatLater(reader, stalled);
     }, heartbeatMs);
   }
 
-  #detach(reader: Reader): void {
+  #detach(reader: ResponseStream): void {
     if (this.#reader !== reader) return;
     clearTimeout(this.#timer);
     this.#reader = undefined;
@@ -284,42 +265,6 @@ class EventStream implements SessionListener {
     const reader = this.#reader;
     this.#reader = undefined;
     reader?.end();
-  }
-}
-
-/** Writes to a connection only as fast as it reads, which shows whether it reads at all. */
-class Reader {
-  /** Number of heartbeats since it last read something. */
-  idleBeats = 0;
-  #backlog: string[] = [];
-  #backlogBytes = 0;
-  readonly #reportUnsent: () => void;
-
-  constructor(readonly outgoing: ServerResponse, setUnsent: (bytes: number) => void) {
-    this.#reportUnsent = () => setUnsent(outgoing.destroyed ? 0 : this.unsentBytes);
-    outgoing.on("drain", () => {
-      this.idleBeats = 0;
-      const backlog = this.#backlog;
-      this.#backlog = [];
-      this.#backlogBytes = 0;
-      for (const text of backlog) this.write(text);
-    });
-  }
-
-  get unsentBytes(): number {
-    return this.#backlogBytes + this.outgoing.writableLength;
-  }
-
-  write(text: string): void {
-    if (this.outgoing.writableNeedDrain) {
-      this.#backlog.push(text);
-      this.#backlogBytes += Buffer.byteLength(text);
-    } else this.outgoing.write(text, this.#reportUnsent);
-    this.#reportUnsent();
-  }
-
-  end(): void {
-    this.outgoing.end(this.#backlog.join(""));
   }
 }
 

@@ -14,7 +14,6 @@
  *
  * @module
  */
-import { AsyncLocalStorage } from "node:async_hooks";
 import { Buffer } from "node:buffer";
 import { createHash, timingSafeEqual } from "node:crypto";
 import type { HeldLock, ValueBlock } from "../../../client/protocol/messages.ts";
@@ -28,12 +27,9 @@ import type { Command, Session, SessionListener } from "../../session/session.ts
 import { adoptSession, type Sessions } from "../../session/sessions.ts";
 import type { WatchEffect } from "../../session/watches.ts";
 import type { Effect, SessionId } from "../../store/store.ts";
-import { type Client, httpShare } from "../../net/connections.ts";
 import { badRequest, Refusal } from "./problem.ts";
 import type { HttpClient, RestAcquire } from "./request.ts";
 
-/** For how long the sending of an answer counts in the share of its client, in milliseconds. */
-const ANSWER_MS = 0.2;
 /** How long a request without a `wait` waits for the journals of ended daemons, in milliseconds. */
 const SEARCH_MS = 10_000;
 
@@ -158,8 +154,6 @@ export class HttpLocks {
       // loop.
       if (waits) await new Promise((resolve) => setTimeout(resolve, 0));
     } finally {
-      // Thousands of waits may end at once.
-      if (waits) await this.#parts.serve(httpShare(caller.account), () => {}, ANSWER_MS);
       signal.removeEventListener("abort", leave);
     }
     entry.askers.delete(wake);
@@ -501,12 +495,10 @@ function lockEnded(): Refusal {
 export interface HttpSessionParts {
   readonly sessions: Sessions;
   /**
-   * Runs a turn, which every call to a session needs: see `server/net/connections.ts`. `work` must not
+   * Runs a batch, which every call to a session needs: see `server/net/connections.ts`. `work` must not
    * throw.
    */
-  readonly turn: (work: () => void) => void;
-  /** Does the same in the share of the time of a client, at once or later: see `Scheduler.run`. */
-  readonly serve: (client: Client, work: () => void, afterMs?: number) => Promise<void> | undefined;
+  readonly batch: (work: () => void) => void;
 }
 
 export interface HttpSessionTerms {
@@ -548,8 +540,6 @@ export class HttpSession implements SessionListener {
   readonly id: string;
   readonly #parts: HttpSessionParts;
   readonly #subject: string;
-  /** Whose time its commands take. It never changes, so that they keep their order. */
-  readonly #account: string;
   readonly #onLoss: (lock: number | "all") => void;
   readonly #asked = new Map<number, Asked>();
   /** The id of the last command of each kind about each lock, while it is unanswered. */
@@ -574,14 +564,13 @@ export class HttpSession implements SessionListener {
   ) {
     this.#parts = parts;
     this.#subject = caller.subject;
-    this.#account = caller.account;
     this.#onLoss = onLoss;
-    const { sessions, turn } = parts;
+    const { sessions, batch } = parts;
     if (before !== undefined) this.continued = this.#continue(before, caller);
     else {
       const refusal = sessions.refusal();
       if (refusal) throw new Refusal(refusal);
-      turn(() => {
+      batch(() => {
         const isSaved = sessions.store.savesSessions;
         const terms = { access: caller, transport: "http", ...(isSaved ? saved : {}) };
         this.#session = sessions.open(this, profile, terms);
@@ -591,12 +580,12 @@ export class HttpSession implements SessionListener {
   }
 
   #continue({ id: session, isWanted }: FormerSession, access: Access): Promise<boolean> {
-    const { sessions, turn } = this.#parts;
+    const { sessions, batch } = this.#parts;
     const { promise, resolve, reject } = Promise.withResolvers<boolean>();
     // No client knows the secret: its locks are continued by their key alone.
     const resume = { session, secret: crypto.randomUUID() };
     const how = { attempt: 1, access, listener: this, transport: "http", isWanted, isProven: true };
-    turn(() => {
+    batch(() => {
       const isAsked = adoptSession(sessions, resume, how, (found) => {
         if (found && "code" in found) return reject(new Refusal(found));
         if (found) {
@@ -636,8 +625,7 @@ export class HttpSession implements SessionListener {
 
   /**
    * Sends a command with the next id. Resolves to the effect of the wanted type. Throws or rejects with a
-   * {@link Refusal}. With `read` it resolves to the result of that, which takes its time from the client's
-   * share, too.
+   * {@link Refusal}. With `read` it resolves to the result of that, which runs before any later effect.
    */
   ask<T extends AnswerType, R = EffectOf<T>>(
     wanted: T,
@@ -663,11 +651,7 @@ export class HttpSession implements SessionListener {
     const answered = () => kind && this.#lastOf.get(kind) === request && this.#lastOf.delete(kind);
     // This also handles a refusal whose client has left.
     promise.then(answered, answered);
-    // Not what can wait: its cancel must not overtake it.
-    const isVital = "lock" in question && question.op !== "convert";
-    // Bound, so that it stays in the trace of its request.
-    const work = AsyncLocalStorage.bind(() => this.#session?.do({ ...question, id: request } as Command));
-    void this.#parts.serve(httpShare(this.#account, { isVital }), work);
+    this.#parts.batch(() => this.#session?.do({ ...question, id: request } as Command));
     return promise;
   }
 
@@ -697,15 +681,15 @@ export class HttpSession implements SessionListener {
     const session = this.#session;
     if (!session) return;
     this.#session = undefined;
-    this.#parts.turn(() => session.end());
+    this.#parts.batch(() => session.end());
     if (this.#asked.size === 0) return;
     this.#refuseAll(lockEnded());
   }
 
   /** Ends the session when the store has released a lock for work that was not due: that is not lost. */
   endAfterReleases(): void {
-    const { sessions, turn } = this.#parts;
-    turn(() => sessions.kept.letGo(sessions.clock.now()));
+    const { sessions, batch } = this.#parts;
+    batch(() => sessions.kept.letGo(sessions.clock.now()));
     const released = this.#session?.lastAnswers();
     if (released) void released.then(() => this.end());
     else this.end();
@@ -746,7 +730,6 @@ export async function askOnce<T extends AnswerType, R = EffectOf<T>>(
   ...asked: Parameters<typeof HttpSession.prototype.ask<T, R>>
 ): Promise<R> {
   const session = new HttpSession(parts, client);
-  // A command that still waits for its turn is then left out.
   client.signal?.addEventListener("abort", () => session.end());
   if (client.signal?.aborted) session.end();
   try {

@@ -6,10 +6,9 @@
  *
  * @module
  */
-import { STATUS_CODES } from "node:http";
 import type { ErrorCode } from "../../../client/protocol/codes.ts";
 import type { ErrorBody } from "../../../client/protocol/messages.ts";
-import type { Answer } from "./request.ts";
+import type { Answer } from "./response.ts";
 
 export const STATUS_OF: Readonly<Record<ErrorCode, number>> = {
   TIMEOUT: 408,
@@ -33,14 +32,29 @@ export const STATUS_OF: Readonly<Record<ErrorCode, number>> = {
 };
 
 const TITLE_OF: Readonly<Record<number, string | undefined>> = {
-  ...STATUS_CODES,
-  // Its name in RFC 9110; the runtime has an older one.
+  400: "Bad Request",
+  401: "Unauthorized",
+  403: "Forbidden",
+  404: "Not Found",
+  405: "Method Not Allowed",
+  406: "Not Acceptable",
+  408: "Request Timeout",
+  409: "Conflict",
+  410: "Gone",
+  412: "Precondition Failed",
   413: "Content Too Large",
+  415: "Unsupported Media Type",
+  423: "Locked",
+  426: "Upgrade Required",
+  429: "Too Many Requests",
   499: "Client Closed Request",
+  500: "Internal Server Error",
+  501: "Not Implemented",
+  503: "Service Unavailable",
 };
 
 /** Statuses of HTTP itself. Their code is BAD_REQUEST: the request did not reach the service. */
-export type HttpStatus = 404 | 405 | 406 | 413 | 415 | 426 | 431;
+export type HttpStatus = 404 | 405 | 406 | 413 | 415 | 426;
 
 /**
  * Makes the answer with the problem document for an error. The `type` is the code as a URI that never

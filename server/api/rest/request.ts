@@ -4,38 +4,16 @@
  * @module
  */
 import { Buffer, isUtf8 } from "node:buffer";
-import type { IncomingMessage, ServerResponse } from "node:http";
 import { isIPv4, isIPv6 } from "node:net";
 import { checkRequest, type Fields, isFields } from "../../../client/protocol/codec.ts";
 import type { Checked, ClientProfile, Operation } from "../../../client/protocol/messages.ts";
 import { PROTOCOL_VERSION } from "../../../client/protocol/version.ts";
 import type { Limits } from "../../runtime/limits.ts";
-import {
-  type Access,
-  accessOf,
-  type Denial,
-  type Gate,
-  isAccess,
-  type Unauthenticated,
-} from "../../session/access.ts";
+import { type Access, accessOf, type Denial, type Gate, isAccess } from "../../session/access.ts";
 import { badRequest, Refusal } from "./problem.ts";
+import type { Answer } from "./response.ts";
 
-export interface Answer {
-  readonly status: number;
-  readonly headers: Readonly<Record<string, string>>;
-  readonly body?: string | StreamBody;
-}
-
-/** Writes a body step by step, and reports how many bytes of it wait to be sent. */
-export type StreamBody = (outgoing: ServerResponse, setUnsent: (bytes: number) => void) => void;
-
-export function json(body: object, status = 200, headers: Answer["headers"] = {}): Answer {
-  return {
-    status,
-    headers: { "content-type": "application/json", "cache-control": "no-store", ...headers },
-    body: JSON.stringify(body),
-  };
-}
+export type Answerer = (request: HttpRequest) => Promise<Answer>;
 
 export class HttpRequest {
   readonly method: string;
@@ -46,29 +24,22 @@ export class HttpRequest {
   readonly peer: string;
   /** The variable parts of the path, decoded. */
   params: Readonly<Record<string, string>> = {};
-  /** What {@link accessFor} has found. */
-  access: Access | Unauthenticated | undefined;
   /** The access of the client, from {@link callerOf} on: below `/v1/` before the route is called. */
   caller!: Access;
-  /**
-   * Does work in the share of the time that the request counts for; set before its route is called. May
-   * reject with a {@link Refusal} when the client has left.
-   */
-  inShare!: <T>(work: () => T | Promise<T>) => Promise<T>;
   /** Called when the answer did not reach the client. */
   onUnsent: (() => void) | undefined;
-  readonly #body: Promise<Uint8Array> | undefined;
+  readonly #body: Body;
   readonly #left = new AbortController();
   /** Aborted when the client has disconnected before its answer. */
   readonly signal = this.#left.signal;
 
-  /** `url` is the path with the query; `body` is absent when there is none. */
   constructor(
-    { method, url, headers, peer, body }: Pick<HttpRequest, "method" | "headers" | "peer"> & {
-      readonly url: string;
-      readonly body?: Promise<Uint8Array> | undefined;
-    },
+    { method, url: absolute, headers }: Pick<Request, "method" | "url" | "headers">,
+    peer: string,
+    body?: Body,
   ) {
+    // Not `new URL`, which would resolve dot segments in lock names.
+    const url = absolute.replace(/^[^/]*\/\/[^/?]*/, "");
     const at = url.indexOf("?");
     this.method = method;
     this.path = at < 0 ? url : url.slice(0, at);
@@ -83,35 +54,10 @@ export class HttpRequest {
     return { caller: this.caller, profile: { name: "http", host: this.peer }, signal: this.signal };
   }
 
-  /** Records that the connection has finished this request. */
-  end({ isSent }: { readonly isSent: boolean }): void {
-    if (isSent) return;
-    this.abort();
-    this.onUnsent?.();
-  }
-
   /** Records that its client has left. */
   abort(): void {
     // With a reason, since making the default one takes time.
     this.#left.abort("left");
-  }
-
-  /**
-   * Waits for work of the store, but rejects with a {@link Refusal} when the client leaves. The work goes on
-   * then, and must not refer to this request: that may have 80 KB, and counts for no limit any more.
-   */
-  unlessLeft<T>(work: Promise<T>): Promise<T> {
-    let waiter: PromiseWithResolvers<T> | undefined = Promise.withResolvers<T>();
-    const { promise } = waiter;
-    work.then((result) => waiter?.resolve(result), (error) => waiter?.reject(error));
-    const leave = () => {
-      waiter?.reject(new Refusal({ code: "CANCELLED", message: "Stopped waiting: the client has left" }));
-      // The stack of the error refers to the request.
-      waiter = undefined;
-    };
-    if (this.signal.aborted) leave();
-    this.signal.addEventListener("abort", leave);
-    return promise;
   }
 
   /** Returns the parameters of the query: each may occur once, and `numbers` are converted. */
@@ -127,14 +73,14 @@ export class HttpRequest {
   }
 
   /**
-   * Returns the fields of the body, a JSON object; none when there is no body. Rejects with a {@link
-   * Refusal}.
+   * Returns the fields of the body, a JSON object; none when there is no body. Throws a {@link Refusal}.
    *
    * Source: RFC 9110 sections 8.3 (Content-Type), 15.5.14 (413) and 15.5.16 (415).
    */
-  async bodyFields(limits: Limits): Promise<Fields> {
-    const bytes = this.#body && await inTime(this.#body, limits.helloTimeoutMs);
-    // A reload may have come between the head and the body.
+  bodyFields(): Fields {
+    const bytes = this.#body;
+    if (bytes instanceof Refusal) throw bytes;
+    // The access key may have been revoked while the route was looking for the lock.
     const { ended } = this.caller;
     if (ended !== undefined) {
       throw new Refusal({ code: "UNAUTHENTICATED", message: `Cannot go on: ${ended}` });
@@ -150,10 +96,13 @@ export class HttpRequest {
     if (encoding.toLowerCase() !== "identity") {
       throw badRequest(`Cannot read a body in ${JSON.stringify(encoding)}: want it as it is`, 415);
     }
-    const value = await this.inShare<unknown>(() => JSON.parse(UTF_8.decode(bytes))).catch((error) => {
+    let value: unknown;
+    try {
+      value = JSON.parse(UTF_8.decode(bytes));
+    } catch (error) {
       if (!(error instanceof SyntaxError) && !(error instanceof TypeError)) throw error;
       throw badRequest("Cannot read the body: it is no JSON in UTF-8");
-    });
+    }
     if (!isFields(value)) throw badRequest("Cannot read the body: it is no JSON object");
     return value;
   }
@@ -181,47 +130,38 @@ export function percentDecoded(text: string): string {
 
 const UTF_8 = new TextDecoder("utf-8", { fatal: true });
 
-/**
- * Reads a body into one buffer, whether or not a route wants it: the stream would keep an object for each
- * chunk, which may have one byte. Rejects with a {@link Refusal}, which need not be handled.
- */
-export function readBody(body: IncomingMessage, frameBytesMax: number): Promise<Uint8Array> {
-  const { promise, resolve, reject } = Promise.withResolvers<Uint8Array>();
-  promise.catch(() => {});
-  let [bytes, length] = [Buffer.alloc(0), 0];
-  const refuse = () => {
-    reject(badRequest(`Cannot read the body: it is longer than frameBytesMax, ${frameBytesMax} bytes`, 413));
-    // The rest is dropped.
-    body.off("data", add).resume();
-  };
-  const add = (chunk: Uint8Array) => {
-    const end = length + chunk.length;
-    if (end > frameBytesMax) return refuse();
-    if (end > bytes.length) bytes = Buffer.concat([bytes], Math.min(2 * end, frameBytesMax));
-    bytes.set(chunk, length);
-    length = end;
-  };
-  body.on("data", add);
-  body.on("end", () => resolve(bytes.subarray(0, length)));
-  body.on("close", () => {
-    if (!body.readableEnded) reject(badRequest("Cannot read the body: it was cut off"));
-  });
-  if (Number(body.headers["content-length"] ?? 0) > frameBytesMax) refuse();
-  return promise;
+/** A request body, or the error to report if a route needs the body. */
+type Body = Uint8Array | Refusal | undefined;
+
+/** Reads a request body within the limits on size and time [H-1]. Never rejects. */
+export async function readBody(request: Request, { frameBytesMax, helloTimeoutMs }: Limits): Promise<Body> {
+  const isChunked = request.headers.has("transfer-encoding");
+  const length = Number(request.headers.get("content-length"));
+  if (!isChunked && length === 0) return undefined;
+  if (length > frameBytesMax) return tooLarge(frameBytesMax);
+  const { promise, resolve } = Promise.withResolvers<Body>();
+  const timer = setTimeout(() => {
+    const message = `Cannot read the body: it did not come within ${helloTimeoutMs} ms`;
+    resolve(new Refusal({ code: "TIMEOUT", message }));
+  }, helloTimeoutMs);
+  const reading = isChunked ? readChunks(request, frameBytesMax) : request.bytes();
+  reading.then(resolve, () => resolve(badRequest("Cannot read the body: it was cut off")));
+  return await promise.finally(() => clearTimeout(timer));
 }
 
-/** Resolves to a body, or rejects with a {@link Refusal} when it has not come after `ms`. */
-async function inTime(body: Promise<Uint8Array>, ms: number): Promise<Uint8Array> {
-  const late = Promise.withResolvers<never>();
-  const timer = setTimeout(() => {
-    const message = `Cannot read the body: it did not come within ${ms} ms`;
-    late.reject(new Refusal({ code: "TIMEOUT", message }));
-  }, ms);
-  try {
-    return await Promise.race([body, late.promise]);
-  } finally {
-    clearTimeout(timer);
+async function readChunks({ body }: Request, bytesMax: number): Promise<Body> {
+  const bytes = new Uint8Array(bytesMax);
+  let length = 0;
+  for await (const chunk of body ?? []) {
+    if (length + chunk.length > bytesMax) return tooLarge(bytesMax);
+    bytes.set(chunk, length);
+    length += chunk.length;
   }
+  return bytes.slice(0, length);
+}
+
+function tooLarge(bytesMax: number): Refusal {
+  return badRequest(`Cannot read the body: it is longer than frameBytesMax, ${bytesMax} bytes`, 413);
 }
 
 /** The client of a session over HTTP. */
@@ -233,16 +173,6 @@ export interface HttpClient {
   readonly signal?: AbortSignal;
 }
 
-/** Authenticates a request by its access key, once. */
-export function accessFor(request: HttpRequest, gate: Gate): Access | Unauthenticated {
-  if (request.access) return request.access;
-  const password = basicPassword(request);
-  const { peer } = request;
-  return request.access = password === undefined
-    ? accessOf(request, gate, peer)
-    : gate.identify(password, peer);
-}
-
 /** Returns the password of Basic authentication (RFC 7617), which only Terraform may use: it has no other. */
 function basicPassword({ path, headers }: HttpRequest): string | undefined {
   if (!path.startsWith("/terraform/")) return undefined;
@@ -250,9 +180,11 @@ function basicPassword({ path, headers }: HttpRequest): string | undefined {
   return credentials && Buffer.from(credentials, "base64").toString().replace(/^[^:]*:?/, "");
 }
 
-/** Does the same, and throws a {@link Refusal} when that fails. */
+/** Authenticates a request by its access key. Throws a {@link Refusal} when that fails. */
 export function callerOf(request: HttpRequest, gate: Gate): Access {
-  const access = accessFor(request, gate);
+  const { peer } = request;
+  const password = basicPassword(request);
+  const access = password === undefined ? accessOf(request, gate, peer) : gate.identify(password, peer);
   if (!isAccess(access)) throw new Refusal(access);
   return request.caller = access;
 }

@@ -1,71 +1,36 @@
 /**
  * The routes of the HTTP port: one table of handlers for each section of `docs/rest.md`, and the checks that
  * apply to all. Those of DoubleDutch are in `double_dutch.ts`, those of Terraform in `terraform.ts`,
- * WebSockets in `server.ts`.
+ * WebSockets in `server/net/http.ts`.
  *
  * @module
  */
 import { RegExpRouter } from "hono/router/reg-exp-router";
 import type { Fault } from "../../../client/protocol/codes.ts";
-import type { Limits } from "../../runtime/limits.ts";
-import type { Log } from "../../runtime/log.ts";
 import { covers } from "../../lock/mode.ts";
 import { type Check, describeChecks, isHealthy } from "../../observe/health.ts";
-import { type History, HISTORY_STEP_MS } from "../../observe/history.ts";
+import { HISTORY_STEP_MS } from "../../observe/history.ts";
 import { EXPOSITION_TYPE } from "../../observe/metrics.ts";
-import type { Administration, AdministrationVerb, Administrator } from "../../session/administration.ts";
+import type { AdministrationVerb, Administrator } from "../../session/administration.ts";
 import type { Sessions } from "../../session/sessions.ts";
-import { httpShare } from "../../net/connections.ts";
 import { ASSETS } from "../../web/assets.ts";
 import { dutchRoutes } from "../compat/double_dutch.ts";
+import type { Handler, HttpParts, Routes } from "./context.ts";
 import { EventStreams } from "./events.ts";
-import { askOnce, type HttpLock, HttpLocks, type HttpLocksParts, restOfWait } from "./locks.ts";
+import { askOnce, type HttpLock, HttpLocks, restOfWait } from "./locks.ts";
 import { openApiDocument } from "./openapi.ts";
 import { badRequest, problemAnswer, Refusal } from "./problem.ts";
 import {
-  type Answer,
+  type Answerer,
   callerOf,
   type HttpRequest,
-  json,
   percentDecoded,
   readRest,
   readRestAcquire,
   readRestWait,
 } from "./request.ts";
-import type { Answerer } from "../../net/http.ts";
+import { type Answer, json } from "./response.ts";
 import { terraformRoutes } from "../compat/terraform.ts";
-
-export interface HttpParts extends HttpLocksParts {
-  readonly administration: Administration;
-  readonly history: History;
-  readonly serverName: string;
-  readonly limits: Limits;
-  readonly log: Log;
-  readonly operation: OperationParts;
-  /** The API key that DoubleDutch clients must send; null: none. */
-  readonly apiKey: string | null;
-  /** Returns for how many bytes each one counts that waits to be sent, see `Connections.unsentWeight`. */
-  readonly unsentWeight: () => number;
-  /** Returns a text that was never used and cannot be guessed. */
-  readonly newWord: () => string;
-}
-
-/** The functions for health checks and metrics. */
-export interface OperationParts {
-  /** Returns the present checks of readiness. */
-  readonly readiness: () => readonly Check[];
-  /** Returns all metrics, in the text format of Prometheus. */
-  readonly metrics: () => string;
-}
-
-/** Answers a request for one route. Throws, or rejects with, a {@link Refusal}. */
-export type Handler = (request: HttpRequest) => Answer | Promise<Answer>;
-
-/**
- * Handlers by method and path, `GET /v1/locks/:lock`. A `*` is the rest of a path: a lock name, which may
- * contain `/`.
- */
-export type Routes = Readonly<Record<string, Handler>>;
 
 /** Answers all requests that are not WebSocket upgrades. */
 export interface HttpApp {
@@ -188,44 +153,41 @@ function answerUnknown({ method, path }: HttpRequest, methods: readonly string[]
  * Returns the handlers for locks (section 2): acquire, read, renew, convert, verify, store a value, release.
  */
 function lockRoutes(parts: HttpParts, locks: HttpLocks): Routes {
-  const { limits } = parts;
   const find = (request: HttpRequest) => findLock(request, locks);
   return {
     "POST /v1/locks": (request) => acquire(request, parts, locks),
     "GET /v1/locks/:lock": async (request) => json(describe(await find(request))),
     "DELETE /v1/locks/:lock": async (request) => {
       const lock = await find(request);
-      await request.unlessLeft(locks.release(lock));
+      await locks.release(lock);
       return json({ lock: lock.id });
     },
     "POST /v1/locks/:lock/done": async (request) => {
       const lock = await find(request);
-      readRest("verify", await request.bodyFields(limits), { lock: lock.request });
+      readRest("verify", request.bodyFields(), { lock: lock.request });
       const marked = lock.session.ask("value-set", { op: "set", lock: lock.request, done: true });
-      await request.unlessLeft(marked.then(() => locks.release(lock)));
+      await marked.then(() => locks.release(lock));
       return json({ lock: lock.id });
     },
     "POST /v1/locks/:lock/renew": async (request) => {
       const lock = await find(request);
-      const command = readRest("renew", await request.bodyFields(limits), { lock: lock.request });
-      const { expires, ttlMs } = await request.unlessLeft(lock.session.ask("renewed", command, (renewed) => {
-        lock.ttlMs = renewed.ttlMs;
-        return renewed;
-      }));
+      const command = readRest("renew", request.bodyFields(), { lock: lock.request });
+      const { expires, ttlMs } = await lock.session.ask("renewed", command);
+      lock.ttlMs = ttlMs;
       return json({ lock: lock.id, ttl: ttlMs, expires, expiresIn: locks.expiresInMs(lock, expires) });
     },
     "POST /v1/locks/:lock/convert": (request) => convert(request, parts, locks),
     "POST /v1/locks/:lock/verify": async (request) => {
       const { id, session, request: lock } = await find(request);
-      const command = readRest("verify", await request.bodyFields(limits), { lock });
-      const { token } = await request.unlessLeft(session.ask("verified", command));
+      const command = readRest("verify", request.bodyFields(), { lock });
+      const { token } = await session.ask("verified", command);
       return json({ lock: id, token });
     },
     "PUT /v1/locks/:lock/value": async (request) => {
       const lock = await find(request);
-      const command = readRest("set", await request.bodyFields(limits), { lock: lock.request });
+      const command = readRest("set", request.bodyFields(), { lock: lock.request });
       const remember = () => lock.value = { text: command.value ?? "", valid: true };
-      await request.unlessLeft(lock.session.ask("value-set", command, remember));
+      await lock.session.ask("value-set", command, remember);
       return json({ lock: lock.id });
     },
   };
@@ -259,7 +221,7 @@ async function acquire(
   if (idempotencyKey !== undefined && !/^[!-~]{1,255}$/.test(idempotencyKey)) {
     throw badRequest("Cannot read Idempotency-Key: want 1 to 255 printable ASCII characters");
   }
-  const asked = readRestAcquire(await request.bodyFields(limits), limits.httpWaitMsMax);
+  const asked = readRestAcquire(request.bodyFields(), limits.httpWaitMsMax);
   const key = headers.get("distrilock-key") ?? undefined;
   const lock = await locks.acquire(asked, { ...client, signal, idempotencyKey, key });
   request.onUnsent = () => locks.unsent(lock);
@@ -287,7 +249,7 @@ async function convert(
   locks: HttpLocks,
 ): Promise<Answer> {
   // Read before the lock is known: the search for that is part of the wait.
-  const command = readRest("convert", await request.bodyFields(limits), { lock: 1 });
+  const command = readRest("convert", request.bodyFields(), { lock: 1 });
   const waitMs = readRestWait(command.wait, limits.httpWaitMsMax);
   const sinceMs = clock.now();
   const held = await findLock(request, locks, waitMs);
@@ -305,7 +267,7 @@ async function convert(
   if (request.signal.aborted) withdraw();
   request.signal.addEventListener("abort", withdraw);
   try {
-    return json(await request.unlessLeft(converted));
+    return json(await converted);
   } finally {
     request.signal.removeEventListener("abort", withdraw);
   }
@@ -330,7 +292,7 @@ function nameRoutes(parts: HttpParts): Routes {
     "GET /v1/explain/*": ({ client, params }) =>
       askOnce(parts, client, "explained", readRest("explain", params), ({ names }) => json({ names })),
     "POST /v1/break": async (request) => {
-      const command = readRest("break", await request.bodyFields(parts.limits));
+      const command = readRest("break", request.bodyFields());
       const { parties } = await askOnce(parts, request.client, "broken", command);
       return json({ broken: parties });
     },
@@ -338,7 +300,7 @@ function nameRoutes(parts: HttpParts): Routes {
 }
 
 /** The daemon and its sessions (section 4). */
-function daemonRoutes({ administration, history, limits, sessions, serve }: HttpParts): Routes {
+function daemonRoutes({ administration, history, sessions, batch }: HttpParts): Routes {
   const admitted = ({ client }: HttpRequest, verb: AdministrationVerb): Administrator => {
     const administrator = administration.admit({ access: client.caller, client: client.profile }, verb);
     if ("code" in administrator) throw new Refusal(administrator);
@@ -355,21 +317,20 @@ function daemonRoutes({ administration, history, limits, sessions, serve }: Http
       return json(admitted(request, "sessions").list(command));
     },
     "POST /v1/kick": async (request) => {
-      const { session, reason } = readRest("kick", await request.bodyFields(limits));
+      const { session, reason } = readRest("kick", request.bodyFields());
       const administrator = admitted(request, "kick");
       if (!sessions.find(session)) {
         const message = `Cannot kick ${session}: there is no such session at this daemon`;
         throw new Refusal({ code: "SESSION_GONE", message });
       }
       const fault = await new Promise<Fault | undefined | void>((resolve) => {
-        const share = httpShare(request.client.caller.account);
-        void serve(share, () => resolve(administrator.kick({ session, reason })));
+        batch(() => resolve(administrator.kick({ session, reason })));
       });
       if (fault) throw new Refusal(fault);
       return json({ session });
     },
-    "POST /v1/drain": async (request) => {
-      readRest("drain", await request.bodyFields(limits));
+    "POST /v1/drain": (request) => {
+      readRest("drain", request.bodyFields());
       return json({ closesIn: admitted(request, "drain").drain() }, 202);
     },
   };

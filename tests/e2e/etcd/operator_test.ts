@@ -22,9 +22,10 @@ import { eventually, within } from "../../support/eventually.ts";
 import { randomFrom } from "../../support/random.ts";
 import { pause } from "../../support/storm_players.ts";
 import { Wire } from "../../support/wire.ts";
+import { withLimit } from "../../support/limits.ts";
 
 const LONG_MS = 30_000;
-const FLAGS = ["--etcd-lease", "3s", "--etcd-call", "1s", "--heartbeat", "1s"];
+const FLAGS = ["--etcd-lease", "3s", withLimit("etcdCallMs", 1_000), "--heartbeat", "1s"];
 
 Deno.test({
   name:

@@ -18,6 +18,7 @@ import { connectRaw } from "../../support/raw_peer.ts";
 import { RestPeer } from "../../support/rest_peer.ts";
 import { randomFrom } from "../../support/random.ts";
 import { pause } from "../../support/storm_players.ts";
+import { withLimit } from "../../support/limits.ts";
 
 const LONG_MS = 30_000;
 
@@ -227,7 +228,7 @@ Deno.test({
 
 Deno.test("[P-12] a bye that waits for etcd is answered, also when the time for a hello ends meanwhile", async () => {
   const etcd = new FakeEtcd();
-  await using daemon = await startOnEtcd({ etcd, flags: ["--hello-timeout", "2s"] });
+  await using daemon = await startOnEtcd({ etcd, flags: [withLimit("helloTimeoutMs", 2_000)] });
   await using peer = await connectRaw(daemon, "tcp");
   await peer.ask({ id: 2, op: "acquire", name: "a" });
   etcd.isDown = true;

@@ -10,6 +10,7 @@ import { EtcdNetwork, NO_NETWORK } from "../../support/etcd_network.ts";
 import { eventually, within } from "../../support/eventually.ts";
 import { checkHistory, type History, type Hold } from "../../support/history.ts";
 import { pause } from "../../support/storm_players.ts";
+import { withLimit } from "../../support/limits.ts";
 
 const LEASE_MS = 3_000;
 const LONG_MS = 30_000;
@@ -70,8 +71,7 @@ Deno.test({
       network.urls,
       "--etcd-lease",
       `${LEASE_MS}ms`,
-      "--etcd-call",
-      "1s",
+      withLimit("etcdCallMs", 1_000),
       "--heartbeat",
       "1s",
     ];

@@ -5,6 +5,7 @@ import { openBrowser } from "../runtimes/browser.ts";
 import { startDaemon, temporaryDirectory } from "../../support/daemon.ts";
 import { testAccessKey, writeAccessKeys } from "../../support/access_keys.ts";
 import { chromium, Visit } from "./visit.ts";
+import { withLimit } from "../../support/limits.ts";
 
 const RULES = {
   admin: "read,acquire,break,admin:*",
@@ -21,7 +22,11 @@ Deno.test({
     using files = temporaryDirectory();
     const path = `${files.path}/access-keys`;
     writeAccessKeys(path, RULES);
-    await using daemon = await startDaemon(directory.path, ["--access-keys", path, "--refusal-pause", "1ms"]);
+    await using daemon = await startDaemon(directory.path, [
+      "--access-keys",
+      path,
+      withLimit("refusalPauseMs", 1),
+    ]);
     await using client = await connect(daemon.url, { name: "billing-1", accessKey: testAccessKey("worker") });
     const lock = await client.acquire("invoice/42");
     await client.acquire("secret");

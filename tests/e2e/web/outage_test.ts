@@ -6,6 +6,7 @@ import { startDaemonProcess, temporaryDirectory } from "../../support/daemon.ts"
 import { eventually } from "../../support/eventually.ts";
 import { RestPeer } from "../../support/rest_peer.ts";
 import { chromium, Visit } from "./visit.ts";
+import { withLimit } from "../../support/limits.ts";
 
 const ignore = chromium === undefined;
 
@@ -73,7 +74,7 @@ Deno.test({
   ignore,
   async fn() {
     using directory = temporaryDirectory();
-    await using daemon = await startDaemonProcess(directory.path, ["--event-replay", "0"]);
+    await using daemon = await startDaemonProcess(directory.path, [withLimit("eventReplayMs", 0)]);
     await using browser = await openBrowser(chromium!);
     await using client = await connect(daemon.url);
     const seen = await Visit.open(browser, daemon.httpPort);

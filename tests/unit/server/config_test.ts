@@ -5,7 +5,7 @@
  */
 import { deepEqual, doesNotThrow, equal, match, ok, throws } from "node:assert/strict";
 import { UsageError } from "../../../client/cli/command.ts";
-import { DEFAULT_LIMITS, LIMIT_NAMES } from "../../../server/runtime/limits.ts";
+import { completeLimits, DEFAULT_LIMITS, LIMIT_NAMES } from "../../../server/runtime/limits.ts";
 import { type Config, listeningWarnings, managedCluster, readConfig } from "../../../server/config/config.ts";
 import { configOptions } from "../../../server/config/options.ts";
 
@@ -27,14 +27,7 @@ function read({ argv = [], env = {}, file }: Sources): Config {
 }
 
 const DEFAULTS: Config = {
-  fittedLimits: [
-    "connectionsMax",
-    "unsentBytesMax",
-    "detachedSessionsMax",
-    "lossesPerSessionMax",
-    "httpLocksMax",
-    "eventReplayMax",
-  ],
+  fitsConnectionsToMemory: true,
   address: { host: "127.0.0.1", port: 13_123 },
   httpAddress: { host: "127.0.0.1", port: 13_124 },
   directory: "./locks",
@@ -124,16 +117,6 @@ const EACH: readonly [
     7,
     limits({ connectionsPerAddressMax: 7 }),
   ],
-  [
-    "--unsent-bytes-max",
-    "2000000",
-    "UNSENT_BYTES_MAX",
-    "unsentBytesMax",
-    2_000_000,
-    limits({ unsentBytesMax: 2_000_000 }),
-  ],
-  ["--request-timeout", "5s", "REQUEST_TIMEOUT", "requestTimeout", "5s", limits({ requestTimeoutMs: 5_000 })],
-  ["--refusal-pause", "0ms", "REFUSAL_PAUSE", "refusalPause", "0ms", limits({ refusalPauseMs: 0 })],
   ["--sole", "true", "SOLE", "sole", true, { sole: true }],
   ["--keep-files", "true", "KEEP_FILES", "keepFiles", true, { keepFiles: true }],
   [
@@ -168,58 +151,10 @@ const EACH: readonly [
     77_777,
     limits({ queueLengthMax: 77_777 }),
   ],
-  ["--frame-bytes-max", "4096", "FRAME_BYTES_MAX", "frameBytesMax", 4_096, limits({ frameBytesMax: 4_096 })],
-  [
-    "--output-bytes-max",
-    "70000",
-    "OUTPUT_BYTES_MAX",
-    "outputBytesMax",
-    70_000,
-    limits({ outputBytesMax: 70_000 }),
-  ],
-  ["--idle-files-max", "0", "IDLE_FILES_MAX", "idleFilesMax", 0, limits({ idleFilesMax: 0 })],
-  ["--text-silence", "1h", "TEXT_SILENCE", "textSilence", "1h", limits({ textSilenceMs: 3_600_000 })],
-  ["--hello-timeout", "2m", "HELLO_TIMEOUT", "helloTimeout", "2m", limits({ helloTimeoutMs: 120_000 })],
   ["--heartbeat", "0ms", "HEARTBEAT", "heartbeat", "0ms", limits({ heartbeatMs: 0 })],
-  [
-    "--watches-per-session-max",
-    "7",
-    "WATCHES_PER_SESSION_MAX",
-    "watchesPerSessionMax",
-    7,
-    limits({ watchesPerSessionMax: 7 }),
-  ],
   ["--grace-max", "1d", "GRACE_MAX", "graceMax", "1d", limits({ graceMsMax: 86_400_000 })],
-  [
-    "--detached-sessions-max",
-    "7",
-    "DETACHED_SESSIONS_MAX",
-    "detachedSessionsMax",
-    7,
-    limits({ detachedSessionsMax: 7 }),
-  ],
-  [
-    "--losses-per-session-max",
-    "0",
-    "LOSSES_PER_SESSION_MAX",
-    "lossesPerSessionMax",
-    0,
-    limits({ lossesPerSessionMax: 0 }),
-  ],
   ["--api-key", "s e c", "API_KEY", "apiKey", "s e c", { apiKey: "s e c" }],
   ["--http-locks-max", "7", "HTTP_LOCKS_MAX", "httpLocksMax", 7, limits({ httpLocksMax: 7 })],
-  ["--http-wait-max", "1h", "HTTP_WAIT_MAX", "httpWaitMax", "1h", limits({ httpWaitMsMax: 3_600_000 })],
-  [
-    "--idempotency-keys-max",
-    "7",
-    "IDEMPOTENCY_KEYS_MAX",
-    "idempotencyKeysMax",
-    7,
-    limits({ idempotencyKeysMax: 7 }),
-  ],
-  ["--event-streams-max", "7", "EVENT_STREAMS_MAX", "eventStreamsMax", 7, limits({ eventStreamsMax: 7 })],
-  ["--event-replay-max", "7", "EVENT_REPLAY_MAX", "eventReplayMax", 7, limits({ eventReplayMax: 7 })],
-  ["--event-replay", "1s", "EVENT_REPLAY", "eventReplay", "1s", limits({ eventReplayMs: 1_000 })],
   ["--drain-timeout", "0ms", "DRAIN_TIMEOUT", "drainTimeout", "0ms", limits({ drainTimeoutMs: 0 })],
   ["--etcd", "http://a:1, http://b:2/", "ETCD", "etcd", "http://a:1,http://b:2", {
     etcd: ["http://a:1", "http://b:2"],
@@ -227,12 +162,13 @@ const EACH: readonly [
   ["--etcd-prefix", "locks/", "ETCD_PREFIX", "etcdPrefix", "locks/", { etcdPrefix: "locks/" }],
   ["--etcd-ca", "ca.pem", "ETCD_CA", "etcdCa", "ca.pem", { etcdCa: "ca.pem" }],
   ["--etcd-lease", "3s", "ETCD_LEASE", "etcdLease", "3s", limits({ etcdLeaseMs: 3_000 })],
-  ["--etcd-call", "500ms", "ETCD_CALL", "etcdCall", "500ms", limits({ etcdCallMs: 500 })],
 ];
 
 function limits(changed: Partial<Config["limits"]>): Partial<Config> {
-  const fittedLimits = DEFAULTS.fittedLimits.filter((name) => !(name in changed));
-  return { limits: { ...DEFAULT_LIMITS, ...changed }, fittedLimits };
+  return {
+    limits: completeLimits({ ...DEFAULT_LIMITS, ...changed }),
+    fitsConnectionsToMemory: !("connectionsMax" in changed),
+  };
 }
 
 Deno.test("readConfig reads every option from its flag, its variable and its key", async (t) => {
@@ -352,7 +288,7 @@ Deno.test("configOptions has every flag, with its default", () => {
   }
   const lines = options.map(({ name, value, help }) => `--${name} ${value ?? ""} ${help}`).join("\n");
   match(lines, /^--drain-timeout TIME .*\(default 30s\)$/m);
-  match(lines, /^--frame-bytes-max N .*\(default 65536\)$/m);
+  match(lines, /^--http-locks-max N .*\(default 10000\)$/m);
   match(lines, /^--insecure {2}\S.*authentication$/m);
 });
 

@@ -21,13 +21,12 @@ Deno.test("DEFAULT_LIMITS are the documented ones", () => {
     locksPerSessionMax: 10_000,
     waitersPerSessionMax: 10_000,
     queueLengthMax: 20_000,
-    watchesPerSessionMax: 16,
+    watchesPerSessionMax: 100,
     frameBytesMax: 65_536,
     outputBytesMax: 1_048_576,
-    unsentBytesMax: 134_217_728,
     idleFilesMax: 1_024,
     helloTimeoutMs: 10_000,
-    requestTimeoutMs: 60_000,
+    requestTimeoutMs: 120_000,
     refusalPauseMs: 500,
     textSilenceMs: 300_000,
     heartbeatMs: 15_000,
@@ -72,11 +71,6 @@ const RELATIONS: readonly [bad: Partial<Limits>, good: Partial<Limits>, message:
     { queueLengthMax: 10_000 },
     "Cannot set queueLengthMax to 9999: want at least waitersPerSessionMax, which is 10000",
   ],
-  [
-    { frameBytesMax: 1_048_577 },
-    { frameBytesMax: 1_048_576 },
-    "Cannot set outputBytesMax to 1048576: want at least frameBytesMax, which is 1048577",
-  ],
 ];
 
 Deno.test("checkLimits refuses limits that contradict each other", async (t) => {
@@ -96,16 +90,12 @@ Deno.test("checkLimits calls the limits as it is told", () => {
 });
 
 const PLANS: readonly [softLimit: number, asked: number, connectionsMax: number, lockFilesMax: number][] = [
-  [112, 10_000, 16, 16],
-  [113, 10_000, 16, 17],
-  [256, 10_000, 88, 80],
-  [1_024, 10_000, 472, 426],
-  [1_024, 100, 100, 834],
-  [1_024, 1, 1, 943],
-  [20_080, 10_000, 10_000, 9_000],
-  [1_048_576, 10_000, 10_000, 1_037_496],
-  [1_024.9, 10_000, 472, 426],
-  [Infinity, 10_000, 10_000, 2 ** 31 - 1 - 80 - 11_000],
+  [192, 10_000, 16, 48],
+  [1_024, 10_000, 154, 445],
+  [1_024, 100, 100, 613],
+  [1_024, 1, 1, 925],
+  [1_048_576, 10_000, 10_000, 1_016_980],
+  [Infinity, 10_000, 10_000, 2 ** 31 - 1 - 31_596],
 ];
 
 Deno.test("planDescriptors shares out the soft limit", async (t) => {
@@ -117,12 +107,12 @@ Deno.test("planDescriptors shares out the soft limit", async (t) => {
 });
 
 Deno.test("planDescriptors refuses a soft limit below what the least needs", () => {
-  for (const softLimit of [111, 64, 0, -1, NaN]) {
+  for (const softLimit of [191, 64, 0, -1, NaN]) {
     throws(() => planDescriptors(softLimit, DEFAULT_LIMITS), (error) => {
       ok(error instanceof LimitsError);
       equal(
         error.message,
-        `Cannot serve with ${softLimit} open files: want at least 112; raise the soft limit (ulimit -n)`,
+        `Cannot serve with ${softLimit} open files: want at least 192; raise the soft limit (ulimit -n)`,
       );
       return true;
     });
@@ -132,12 +122,12 @@ Deno.test("planDescriptors refuses a soft limit below what the least needs", () 
 Deno.test("planDescriptors never plans more than there is, nor less than the least", () => {
   fc.assert(
     fc.property(
-      fc.integer({ min: 112, max: 2 ** 31 - 1 }),
+      fc.integer({ min: 192, max: 2 ** 31 - 1 }),
       fc.integer({ min: 1, max: 2 ** 31 - 1 }),
       (soft, asked) => {
         const plan = planDescriptors(soft, { connectionsMax: asked });
         const spare = spareConnections(plan.connectionsMax);
-        equal(plan.connectionsMax + 2 * spare + plan.lockFilesMax, soft - RESERVED_DESCRIPTORS);
+        equal(3 * (plan.connectionsMax + spare) + plan.lockFilesMax, soft - RESERVED_DESCRIPTORS);
         ok(plan.connectionsMax <= asked);
         ok(plan.connectionsMax >= Math.min(asked, DESCRIPTORS_LEAST));
         ok(plan.lockFilesMax >= DESCRIPTORS_LEAST);

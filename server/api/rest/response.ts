@@ -1,0 +1,69 @@
+/**
+ * HTTP responses as routes return them. `server/net/http.ts` converts them to a `Response`.
+ *
+ * @module
+ */
+
+export interface Answer {
+  readonly status: number;
+  readonly headers: Readonly<Record<string, string>>;
+  readonly body?: string | ResponseStream;
+}
+
+export function json(body: object, status = 200, headers: Answer["headers"] = {}): Answer {
+  return {
+    status,
+    headers: { "content-type": "application/json", "cache-control": "no-store", ...headers },
+    body: JSON.stringify(body),
+  };
+}
+
+const ENCODER = new TextEncoder();
+
+/** A response body that is written incrementally, and shows how far its reader is behind. */
+export class ResponseStream {
+  /** How many chunks the reader has taken. It stops growing when the reader stalls. */
+  chunksRead = 0;
+  readonly #done = Promise.withResolvers<"ended" | "aborted">();
+  /** Resolves after {@link end} or {@link abort}, or when the client disconnects. */
+  readonly done = this.#done.promise;
+  #unsent = "";
+  #isOpen = true;
+  #wakeReader: (() => void) | undefined;
+
+  readonly readable = new ReadableStream<Uint8Array>({
+    pull: async (controller) => {
+      if (this.#unsent === "" && this.#isOpen) await new Promise<void>((wake) => this.#wakeReader = wake);
+      if (this.#unsent === "") return controller.close();
+      controller.enqueue(ENCODER.encode(this.#unsent));
+      this.#unsent = "";
+      this.chunksRead++;
+    },
+    cancel: () => this.abort(),
+  }, { highWaterMark: 0 });
+
+  /** Counts one byte per character. */
+  get unsentBytes(): number {
+    return this.#unsent.length;
+  }
+
+  /** Appends non-empty text. Ignored once the stream is done. */
+  write(text: string): void {
+    if (this.#isOpen) this.#unsent += text;
+    this.#wakeReader?.();
+  }
+
+  /** Ends the response after the unsent text. */
+  end(): void {
+    this.#done.resolve("ended");
+    this.#isOpen = false;
+    this.#wakeReader?.();
+  }
+
+  /** Drops the unsent text and disconnects the client. */
+  abort(): void {
+    this.#done.resolve("aborted");
+    this.#unsent = "";
+    this.end();
+  }
+}

@@ -1,0 +1,215 @@
+/**
+ * What TCP and WebSocket connections share: the read loop, backpressure, the outbox and the close sequence.
+ *
+ * ```text
+ *   open ──▶ (rejecting) ──▶ closing ──▶ closed
+ * ```
+ *
+ * - open: frames go to the protocol handler, and its responses go to the peer.
+ * - rejecting: authentication failed, and the error is delayed to slow down guessing. Input is discarded.
+ * - closing: the outbox is still being sent, within a time limit. Input is discarded.
+ * - closed: the socket is released. `destroy` jumps here from any state.
+ *
+ * @module
+ */
+import { setTimeout as sleep } from "node:timers/promises";
+import type { Fault } from "../../client/protocol/codes.ts";
+import { CLOSE, type CloseCode, type Conversation, type Wire } from "../api/conversation.ts";
+import type { Connection, Connections } from "./connections.ts";
+import { Liveness } from "./liveness.ts";
+import { CLOSE_TIMEOUT_MS, isDisconnect, LINGER_MS } from "./socket.ts";
+
+/**
+ * A peer is disconnected when this multiple of `outputBytesMax` is unsent [P-60]. Its requests and events are
+ * paused long before that; the headroom is for the responses to waits that are already queued.
+ */
+const SLOW_READER_FACTOR = 16;
+
+export abstract class FramedConnection implements Connection, Wire {
+  abstract readonly conversation: Conversation;
+  abstract readonly transport: "tcp" | "websocket";
+  readonly liveness = new Liveness(this);
+  /** The size of the outbox, counting one byte per character. */
+  unsentBytes = 0;
+  /** Set by {@link read} on invalid input. It is reported after the frames that preceded it. */
+  protected inputFault: (Fault & { readonly close: CloseCode }) | undefined;
+  #state: "open" | "rejecting" | "closing" | "closed" = "open";
+  #closeCode: CloseCode = CLOSE.normal;
+  #outbox: string[] = [];
+  /** The part of `unsentBytes` that is left over from earlier batches. */
+  #overdueBytes = 0;
+  #sending: Promise<void> | undefined;
+  #rejection: Promise<void> | undefined;
+  #closeTimer: ReturnType<typeof setTimeout> | undefined;
+  readonly #destroyed = new AbortController();
+
+  constructor(readonly peer: string, protected readonly connections: Connections) {}
+
+  /** Resolves to the next frames, possibly none, or to undefined at the end of the input. */
+  protected abstract read(): Promise<readonly string[] | undefined>;
+  /** Sends frames, and resolves when the transport can take more. */
+  protected abstract write(frames: readonly string[]): Promise<void>;
+  /** Signals the end of the output. */
+  protected abstract closeWrite(code: CloseCode): Promise<void>;
+  /** Releases the socket, which must settle pending reads and writes. */
+  protected abstract closeSocket(): void;
+
+  protected get isOpen(): boolean {
+    return this.#state === "open";
+  }
+
+  /** Serves the connection until it is closed. Never rejects. */
+  async serve(): Promise<void> {
+    const { connections } = this;
+    connections.batch(() => connections.add(this));
+    try {
+      await this.#readLoop();
+      // A half-closed TCP peer can still read responses.
+      if (this.transport === "tcp") await this.conversation.lastAnswers?.();
+      await this.#rejection;
+    } catch (error) {
+      this.#logUnexpected(error);
+    }
+    if (this.isOpen) await connections.schedule(() => this.close(CLOSE.normal));
+    await this.#sending;
+    this.#destroyInBatch();
+  }
+
+  admit(account: string, isResume?: boolean): Fault | undefined {
+    return this.connections.admit(this, account, isResume);
+  }
+
+  async defer(work: () => void): Promise<void> {
+    await undefined;
+    await this.connections.schedule(work);
+  }
+
+  send(frame: string): void {
+    if (!this.isOpen) return;
+    if (this.unsentBytes === this.#overdueBytes) this.connections.requestFlush(this);
+    this.#outbox.push(frame);
+    this.unsentBytes += frame.length;
+  }
+
+  close(code: CloseCode): void {
+    if (this.isOpen) this.#beginClose(code);
+  }
+
+  closeLater(frame: string, code: CloseCode): void {
+    if (!this.isOpen) return;
+    this.#state = "rejecting";
+    this.#rejection = this.sleep(this.connections.limits.refusalPauseMs).then(() => {
+      if (this.#state === "closed") return;
+      this.#outbox.push(frame);
+      this.connections.batch(() => this.#beginClose(code));
+    });
+  }
+
+  flush(): void {
+    const { connections } = this;
+    if (this.#state === "closed") return;
+    if (this.#state === "closing") connections.beginClose(this);
+    // The current batch does not count: the peer has had no chance to read it.
+    if (this.#overdueBytes > SLOW_READER_FACTOR * connections.limits.outputBytesMax) {
+      connections.counts.slowReaders++;
+      connections.log.warn("connection.cut", { reason: "slow reader", peer: this.peer });
+      return this.destroy();
+    }
+    this.#overdueBytes = this.unsentBytes;
+    this.#sending ??= this.#writeLoop();
+  }
+
+  destroy(): void {
+    if (this.#state === "closed") return;
+    this.#state = "closed";
+    this.#outbox = [];
+    clearTimeout(this.#closeTimer);
+    // An explicit reason avoids the cost of creating a DOMException.
+    this.#destroyed.abort("closed");
+    this.closeSocket();
+    this.connections.remove(this);
+  }
+
+  /** Resolves after `ms`, or as soon as the connection is destroyed. */
+  protected sleep(ms: number): Promise<void> {
+    return sleep(ms, undefined, { signal: this.#destroyed.signal }).catch(() => {});
+  }
+
+  async #readLoop(): Promise<void> {
+    for (let frames = await this.read(); frames; frames = await this.read()) {
+      let next = 0;
+      while (this.isOpen) {
+        const queued = this.connections.schedule(() => next = this.#dispatch(frames!, next));
+        if (queued) await queued;
+        if (this.#isOutboxFull) await this.#sending;
+        // While a resume is pending we keep reading, so that a disconnect is noticed.
+        const { backlog, introduced } = this.conversation;
+        if (backlog && (introduced || next < frames.length)) await backlog;
+        if (next === frames.length) break;
+      }
+    }
+  }
+
+  /** Handles frames until backpressure or the work budget stops it. Returns the index of the next frame. */
+  #dispatch(frames: readonly string[], first: number): number {
+    const { connections, conversation, inputFault } = this;
+    let next = first;
+    while (next < frames.length && this.isOpen && !this.#isOutboxFull && !conversation.backlog) {
+      if (next > first && !connections.scheduler.hasTime) break;
+      conversation.receive(frames[next++]!);
+    }
+    if (next > first) connections.received(this);
+    if (inputFault && next === frames.length && this.isOpen) {
+      if (inputFault.code === "LIMIT") connections.counts.longFrames++;
+      conversation.fail(inputFault, inputFault.close);
+    }
+    return next;
+  }
+
+  get #isOutboxFull(): boolean {
+    return this.unsentBytes >= this.connections.limits.outputBytesMax / 2;
+  }
+
+  async #writeLoop(): Promise<void> {
+    // Let the other connections that are ready run first, so that one commit covers them all.
+    await undefined;
+    try {
+      while (this.#outbox.length > 0) {
+        this.connections.commit();
+        const frames = this.#outbox;
+        this.#outbox = [];
+        this.unsentBytes = this.#overdueBytes = 0;
+        this.liveness.hasWritten = true;
+        await this.write(frames);
+      }
+      if (this.#state !== "closing") return this.#sending = undefined;
+      // The end of the session must reach the journal even if there was no frame to send.
+      this.connections.commit();
+      this.#destroyIn(LINGER_MS);
+      await this.closeWrite(this.#closeCode);
+    } catch (error) {
+      this.#logUnexpected(error);
+      this.#destroyInBatch();
+    }
+  }
+
+  #beginClose(code: CloseCode): void {
+    this.#state = "closing";
+    this.#closeCode = code;
+    this.#destroyIn(CLOSE_TIMEOUT_MS);
+    this.connections.requestFlush(this);
+  }
+
+  #destroyIn(delayMs: number): void {
+    clearTimeout(this.#closeTimer);
+    this.#closeTimer = setTimeout(() => this.#destroyInBatch(), delayMs);
+  }
+
+  #destroyInBatch(): void {
+    if (this.#state !== "closed") this.connections.batch(() => this.destroy());
+  }
+
+  #logUnexpected(error: unknown): void {
+    if (!isDisconnect(error)) this.connections.log.warn("connection.failed", { peer: this.peer, error });
+  }
+}

@@ -1,0 +1,86 @@
+/**
+ * A listening port, with optional TLS. The TCP port and the HTTP port each have one.
+ *
+ * @module
+ */
+import type { SecureContext } from "node:tls";
+import type { Connections } from "./connections.ts";
+import { isDisconnect, type Socket } from "./socket.ts";
+import { TlsSocket } from "./tls.ts";
+import { wrongPortResponse } from "./wrong_port.ts";
+
+/** Backoff after a failed accept, which usually means that the process is out of file descriptors. */
+const ACCEPT_BACKOFF_MS = 10;
+/** The accept loop yields after this many connections, so a reconnect storm does not stall other clients. */
+const ACCEPTS_PER_POLL = 16;
+/** Length of the accept queue. The kernel lowers it to `somaxconn`, see listen(2). */
+export const BACKLOG = 65_535;
+
+const TLS_REQUIRED = {
+  tcp: "This TCP port requires TLS. Connect with distrilocks://.",
+  http: "This HTTP port requires TLS. Connect with https:// or wss://.",
+};
+
+export class Listener {
+  readonly addr: Deno.NetAddr;
+  /** The certificate for new connections; undefined without TLS. Open connections keep theirs. */
+  tls: SecureContext | undefined;
+  readonly #kind: "tcp" | "http";
+  readonly #listener: Deno.TcpListener;
+  #isOpen = true;
+
+  /** Binds the port. Throws AddrInUse, AddrNotAvailable or NotCapable. */
+  constructor(kind: "tcp" | "http", { host, port }: { host: string; port: number }, tls?: SecureContext) {
+    this.#kind = kind;
+    this.tls = tls;
+    try {
+      this.#listener = Deno.listen({ hostname: host, port, tcpBacklog: BACKLOG });
+    } catch (error) {
+      throw listenError(error, host.includes(":") ? `[${host}]:${port}` : `${host}:${port}`);
+    }
+    this.addr = this.#listener.addr;
+  }
+
+  /** Accepts connections until {@link close}, then waits for their handlers. `handle` must not reject. */
+  async serve(connections: Connections, handle: (socket: Socket) => Promise<void>): Promise<void> {
+    const handlers = new Set<Promise<unknown>>();
+    for (let accepts = 1; this.#isOpen; accepts++) {
+      if (accepts % ACCEPTS_PER_POLL === 0) await connections.scheduler.nextPoll();
+      try {
+        const socket = this.#prepare(await this.#listener.accept(), connections);
+        const handler: Promise<unknown> = handle(socket).then(() => handlers.delete(handler));
+        handlers.add(handler);
+      } catch (error) {
+        if (isDisconnect(error)) continue;
+        connections.counts.failedAccepts++;
+        connections.log.warn(`${this.#kind}.accept_failed`, { error });
+        await new Promise((resolve) => setTimeout(resolve, ACCEPT_BACKOFF_MS));
+      }
+    }
+    await Promise.all(handlers);
+  }
+
+  /** Stops accepting connections. Idempotent. */
+  close(): void {
+    if (this.#isOpen) this.#listener.close();
+    this.#isOpen = false;
+  }
+
+  #prepare(socket: Deno.TcpConn, { log }: Connections): Socket {
+    socket.setNoDelay(true);
+    socket.setKeepAlive(true);
+    if (!this.tls) return socket;
+    return new TlsSocket(socket, this.tls, (first) => {
+      log.warn(`${this.#kind}.wrong_port`, { peer: socket.remoteAddr.hostname, speaks: "no TLS" });
+      return wrongPortResponse(first, TLS_REQUIRED[this.#kind]);
+    });
+  }
+}
+
+function listenError(error: unknown, address: string): unknown {
+  if (!(error instanceof Error) || error instanceof Deno.errors.NotCapable) return error;
+  const isInUse = error instanceof Deno.errors.AddrInUse;
+  const reason = isInUse ? "another program listens there, a daemon perhaps" : error.message;
+  const message = `Cannot listen on ${address}: ${reason}; choose with --address and --http-address`;
+  return new Deno.errors[isInUse ? "AddrInUse" : "AddrNotAvailable"](message, { cause: error });
+}

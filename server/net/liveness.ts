@@ -1,0 +1,99 @@
+/**
+ * Detects dead peers, which TCP alone takes hours to notice. Each connection has one deadline:
+ *
+ * - Before its hello, the hello timeout [P-12].
+ * - Afterwards, in a protocol with heartbeats, the time to ping a silent peer, and then the time to
+ *   disconnect it [P-17].
+ * - In GoDistLock's protocol, which has no pings, an idle timeout that counts from our last response [T-13].
+ *
+ * Traffic only updates a timestamp. The deadline moves when it expires, which keeps the heap off the hot
+ * path.
+ *
+ * @module
+ */
+import { SILENT_BEATS_MAX } from "../../client/protocol/limits.ts";
+import type { Conversation } from "../api/conversation.ts";
+import { Deadlines, type Timed, type Timers } from "../runtime/deadlines.ts";
+
+/** The liveness state of one connection. */
+export class Liveness implements Timed {
+  dueMs = Infinity;
+  heapIndex = -1;
+  state: "unmonitored" | "awaiting-hello" | "alive" | "pinged" = "unmonitored";
+  /** The monotonic time from which the peer counts as silent. */
+  activeMs = 0;
+  /** Set by the transport when it starts a write, which it cannot do while the peer is not reading. */
+  hasWritten = false;
+
+  constructor(readonly connection: { readonly conversation: Conversation }) {}
+}
+
+export class LivenessMonitor {
+  readonly #deadlines: Deadlines<Liveness>;
+  readonly #helloTimeoutMs: number;
+
+  constructor(timers: Timers, helloTimeoutMs: number) {
+    this.#deadlines = new Deadlines(timers, (peer, now) => this.#expire(peer, now));
+    this.#helloTimeoutMs = helloTimeoutMs;
+  }
+
+  add(peer: Liveness, now: number): void {
+    this.#enter(peer, "awaiting-hello", now + this.#helloTimeoutMs);
+  }
+
+  remove(peer: Liveness): void {
+    this.#deadlines.remove(peer);
+    peer.state = "unmonitored";
+  }
+
+  /** Records a frame from the peer, after the protocol handler has processed it. */
+  received(peer: Liveness, now: number): void {
+    const { introduced, heartbeatMs = 0, askMs = heartbeatMs } = peer.connection.conversation;
+    if (!introduced || heartbeatMs === 0 || peer.state === "unmonitored") return;
+    peer.activeMs = now;
+    if (peer.state !== "alive") this.#enter(peer, "alive", now + askMs);
+  }
+
+  /** Records output to the peer. */
+  sent(peer: Liveness, now: number): void {
+    // The response to a resume can come long after the request. Heartbeats start with that response.
+    if (peer.state === "awaiting-hello") this.received(peer, now);
+    const { introduced, silenceMsMax } = peer.connection.conversation;
+    if (!introduced || silenceMsMax === undefined || peer.state === "unmonitored") return;
+    peer.activeMs = now;
+    if (peer.state !== "alive" || peer.heapIndex === -1) this.#enter(peer, "alive", now + silenceMsMax);
+  }
+
+  #expire(peer: Liveness, now: number): void {
+    const { conversation } = peer.connection;
+    const { introduced, heartbeatMs, silenceMsMax } = conversation;
+    if (peer.state === "awaiting-hello" && !introduced) return conversation.timeOut(this.#helloTimeoutMs);
+    if (heartbeatMs) return this.#checkHeartbeat(peer, heartbeatMs, now);
+    if (silenceMsMax === undefined) return;
+    if (now < peer.activeMs + silenceMsMax) return this.#enter(peer, "alive", peer.activeMs + silenceMsMax);
+    // The handler ignores the timeout while the connection holds a lock, so check again later.
+    this.#enter(peer, "alive", now + silenceMsMax);
+    conversation.timeOut(silenceMsMax);
+  }
+
+  #checkHeartbeat(peer: Liveness, heartbeatMs: number, now: number): void {
+    const { conversation } = peer.connection;
+    const { askMs = heartbeatMs, backlog } = conversation;
+    const timeoutMs = SILENT_BEATS_MAX * heartbeatMs;
+    // The peer's reply may be waiting unread if this process was suspended, or if the store is applying
+    // backpressure. A peer that does not read its own responses has no such excuse.
+    const mayBeUnread = now - peer.dueMs > heartbeatMs || (backlog !== undefined && peer.hasWritten);
+    if (peer.state === "pinged" && !mayBeUnread) return conversation.timeOut(timeoutMs);
+    if (now - peer.activeMs < askMs) return this.#enter(peer, "alive", peer.activeMs + askMs);
+    this.#enter(peer, "pinged", now + timeoutMs - askMs);
+    peer.hasWritten = false;
+    conversation.ping?.();
+  }
+
+  #enter(peer: Liveness, state: Liveness["state"], dueMs: number): void {
+    this.#deadlines.remove(peer);
+    peer.state = state;
+    peer.dueMs = dueMs;
+    this.#deadlines.add(peer);
+  }
+}

@@ -1,0 +1,144 @@
+// The hello timeout, heartbeats and the idle timeout, on a manual clock.
+import { deepEqual, equal } from "node:assert/strict";
+import type { Conversation } from "../../../../server/api/conversation.ts";
+import { Liveness, LivenessMonitor } from "../../../../server/net/liveness.ts";
+import { Timers } from "../../../../server/runtime/deadlines.ts";
+
+/** Monitors a peer from time 0, with a hello timeout of 200 ms. */
+function setUp(peer: Peer) {
+  const timers = new Timers();
+  const monitor = new LivenessMonitor(timers, 200);
+  monitor.add(peer.liveness, 0);
+  return { timers, monitor, peer };
+}
+
+class Peer implements Conversation {
+  introduced = true;
+  readonly said: string[] = [];
+  readonly liveness = new Liveness({ conversation: this });
+  silenceMsMax?: number;
+  backlog: Promise<void> | undefined = undefined;
+
+  constructor(readonly heartbeatMs = 0, readonly askMs = heartbeatMs) {}
+
+  receive(): void {}
+  fail(): void {}
+  ended(): void {}
+
+  ping(): void {
+    this.said.push("ping");
+    this.liveness.hasWritten = true;
+  }
+
+  timeOut(afterMs: number): void {
+    this.said.push(`timed out after ${afterMs}`);
+  }
+}
+
+Deno.test("[P-17] LivenessMonitor asks a silent peer after one heartbeat and gives it up after three", () => {
+  const { timers, monitor, peer } = setUp(new Peer(100));
+  monitor.received(peer.liveness, 1_000);
+  equal(timers.nextMs(), 1_100);
+  timers.run(1_099);
+  deepEqual(peer.said, []);
+  timers.run(1_100);
+  deepEqual(peer.said, ["ping"]);
+  timers.run(1_299);
+  deepEqual(peer.said, ["ping"]);
+  timers.run(1_300);
+  deepEqual(peer.said, ["ping", "timed out after 300"]);
+  equal(timers.nextMs(), Infinity);
+});
+
+Deno.test("[P-17] LivenessMonitor asks a peer earlier that has to hear more often, and gives it up no sooner", () => {
+  const { timers, monitor, peer } = setUp(new Peer(100, 30));
+  monitor.received(peer.liveness, 1_000);
+  monitor.received(peer.liveness, 1_020);
+  timers.run(1_049);
+  deepEqual(peer.said, []);
+  timers.run(1_050);
+  deepEqual(peer.said, ["ping"]);
+  timers.run(1_319);
+  deepEqual(peer.said, ["ping"]);
+  timers.run(1_320);
+  deepEqual(peer.said, ["ping", "timed out after 300"]);
+});
+
+Deno.test("[P-17] LivenessMonitor takes any frame for a sign of life", () => {
+  const { timers, monitor, peer } = setUp(new Peer(100));
+  for (let now = 0; now <= 990; now += 90) {
+    monitor.received(peer.liveness, now);
+    timers.run(now + 89);
+  }
+  deepEqual(peer.said, []);
+  timers.run(1_090);
+  deepEqual(peer.said, ["ping"]);
+  monitor.received(peer.liveness, 1_200);
+  timers.run(1_299);
+  deepEqual(peer.said, ["ping"]);
+  timers.run(1_300);
+  deepEqual(peer.said, ["ping", "ping"]);
+});
+
+Deno.test("[P-17] LivenessMonitor does not give a peer up that is held up, since its frames are not read", () => {
+  const { timers, monitor, peer } = setUp(new Peer(100));
+  monitor.received(peer.liveness, 0);
+  timers.run(100);
+  peer.backlog = Promise.resolve();
+  timers.run(300);
+  deepEqual(peer.said, ["ping", "ping"]);
+  peer.backlog = undefined;
+  timers.run(500);
+  deepEqual(peer.said, ["ping", "ping", "timed out after 300"]);
+});
+
+Deno.test("[P-17] LivenessMonitor blames nobody for time in which this process stood still", () => {
+  const { timers, monitor, peer } = setUp(new Peer(100));
+  monitor.received(peer.liveness, 0);
+  timers.run(100);
+  timers.run(60_000);
+  deepEqual(peer.said, ["ping", "ping"]);
+  timers.run(60_200);
+  deepEqual(peer.said, ["ping", "ping", "timed out after 300"]);
+});
+
+Deno.test("[T-5] traffic does not extend the hello timeout", () => {
+  const { timers, monitor, peer } = setUp(
+    Object.assign(new Peer(100), { introduced: false, silenceMsMax: 50 }),
+  );
+  monitor.received(peer.liveness, 100);
+  monitor.sent(peer.liveness, 100);
+  timers.run(199);
+  deepEqual(peer.said, []);
+  timers.run(200);
+  deepEqual(peer.said, ["timed out after 200"]);
+});
+
+Deno.test("[T-13] the idle timeout counts from the last response", () => {
+  const { timers, monitor, peer } = setUp(Object.assign(new Peer(), { silenceMsMax: 50 }));
+  for (const now of [10, 40, 80]) {
+    timers.run(now);
+    monitor.sent(peer.liveness, now);
+  }
+  timers.run(129);
+  deepEqual(peer.said, []);
+  timers.run(130);
+  deepEqual(peer.said, ["timed out after 50"]);
+});
+
+Deno.test("[P-17] [I-14] heartbeats start with a late response to the hello", () => {
+  const { timers, monitor, peer } = setUp(new Peer(100));
+  monitor.sent(peer.liveness, 150);
+  equal(timers.nextMs(), 250);
+  timers.run(250);
+  timers.run(450);
+  deepEqual(peer.said, ["ping", "timed out after 300"]);
+});
+
+Deno.test("[I-19] a removed connection has no deadline, even after more traffic", () => {
+  const { timers, monitor, peer } = setUp(Object.assign(new Peer(100), { silenceMsMax: 50 }));
+  monitor.remove(peer.liveness);
+  monitor.received(peer.liveness, 10);
+  monitor.sent(peer.liveness, 10);
+  equal(timers.nextMs(), Infinity);
+});
