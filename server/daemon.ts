@@ -68,10 +68,10 @@ import { clientLimits, lookAtNfs, openStore } from "./store/directory/open_store
 import { secretOf } from "./store/directory/saved_sessions.ts";
 import type { EtcdStoreOptions } from "./store/etcd/etcd_store.ts";
 import type { openEtcdStore } from "./store/etcd/open_store.ts";
-import type { SessionId, Store, StoreEffect } from "./store/store.ts";
+import type { Store, StoreEffect } from "./store/store.ts";
 import { joinInProcess } from "./net/in_process.ts";
 import { checkCredentials, Port, type TlsCredentials } from "./net/port.ts";
-import { Connections, httpShare, SOCKET_BUFFER_BYTES } from "./net/connections.ts";
+import { Connections, SOCKET_BUFFER_BYTES } from "./net/connections.ts";
 import { Orphans } from "./net/orphans.ts";
 import { serveTcp } from "./net/tcp.ts";
 
@@ -211,9 +211,7 @@ export class Daemon {
     for (const warning of listeningWarnings(config)) options.log.warn("listen.exposed", { warning });
     let started: Daemon | undefined;
     const wake = () => started && started.#wake();
-    const answer = async (id: SessionId, work: () => void) => started && await started.#answer(id, work);
-    const nextLook = async () => started && await started.#connections.scheduler.nextLook();
-    const opened = openStoreFor(config, { ...options, wake, answer, nextLook }, opening);
+    const opened = openStoreFor(config, { ...options, wake }, opening);
     const resources = opening.move();
     try {
       started = new Daemon(config, options, opened, resources);
@@ -358,16 +356,6 @@ export class Daemon {
     sessions.endCommand();
   }
 
-  /** Makes an answer of the store to a session in the share of its client. */
-  async #answer(id: SessionId, work: () => void): Promise<void> {
-    const { listener, transport, access } = this.#opened.sessions.find(id) ?? {};
-    if (listener?.answer) return await listener.answer(work);
-    const client = access && transport === "http"
-      ? httpShare(access.account)
-      : { workedMs: 0, peer: id, conversation: { introduced: true, account: access?.account } };
-    await this.#connections.scheduler.run(client, () => this.#connections.turn(work));
-  }
-
   /** Starts a turn soon for work of the store, once for any number of calls. */
   #wake(): void {
     if (this.#isWoken) return;
@@ -489,7 +477,7 @@ interface OpenedStore {
  */
 function openStoreFor(
   config: Config,
-  options: DaemonOptions & Pick<EtcdStoreOptions, "wake" | "answer" | "nextLook">,
+  options: DaemonOptions & Pick<EtcdStoreOptions, "wake">,
   resources: DisposableStack,
 ): OpenedStore {
   const { log, onlookers = [], audit = auditInLog(log) } = options;

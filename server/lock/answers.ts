@@ -617,7 +617,7 @@ function whatHasSeveral({ places, wanted: { paths, slots } }: Several): string {
 /**
  * Whether a holder is to be told that `waiter` waits for a name in `mode`: it wants to be, and blocks it.
  */
-export function isToYield(holder: Place, waiter: Place | undefined, mode: Mode): boolean {
+function isToYield(holder: Place, waiter: Place | undefined, mode: Mode): boolean {
   const { state, wanted } = holder.request;
   if (!wanted.yieldNotice || state !== "held" || holder.orphan || holder === waiter) return false;
   if ((CONFLICTS[mode] & MODE_BIT[holder.mode]) === 0) return false;
@@ -628,66 +628,10 @@ export function isToYield(holder: Place, waiter: Place | undefined, mode: Mode):
   return compatible(wanted.mode, other.mode) || pathAt(wanted, name) !== pathAt(other, name);
 }
 
-/** From so many holders on who are to be told of waits within so many ms, that is done in turns. */
-export const MANY_HOLDERS = 100;
-export const MANY_HOLDERS_MS = 20;
-
-/** The holders who are still to be told who waits for their locks. */
-export class UntoldHolders {
-  /** The names for the next round. */
-  readonly #names = new Set<Resource>();
-  /** The names of this round, and what it has still to look at. */
-  readonly #roundNames = new Set<string>();
-  readonly #sessions = new Set<SessionId>();
-  #locks: LockRequest[] = [];
-  /** How many were told at once, and since when. */
-  #told = 0;
-  #sinceMs = -Infinity;
-
-  get isEmpty(): boolean {
-    return this.#names.size + this.#roundNames.size === 0;
-  }
-
-  /** Returns the holders to tell now that `waiter` waits in `mode`. A crowd is kept for {@link take}. */
-  toTell(waiter: Place, mode: Mode, now: number): Place[] {
-    const { yielding, heldModes } = waiter.resource;
-    if (!yielding || (CONFLICTS[mode] & heldModes) === 0) return [];
-    if (this.mayTell(yielding.size, now)) return [...yielding].filter((one) => isToYield(one, waiter, mode));
-    this.#names.add(waiter.resource);
-    return [];
-  }
-
-  /** Whether so many holders of a name are told at once. A single one always is. */
-  mayTell(count: number, now: number): boolean {
-    if (count === 1) return true;
-    if (now >= this.#sinceMs + MANY_HOLDERS_MS) [this.#sinceMs, this.#told] = [now, 0];
-    if (this.#told + count >= MANY_HOLDERS) return false;
-    this.#told += count;
-    return true;
-  }
-
-  /**
-   * Looks at up to a hundred locks of a session, and returns those for {@link locksToYield}. One session
-   * comes after the other, so that a turn writes to few connections.
-   */
-  take(sessionOf: (id: SessionId) => SessionLocks | undefined): LockRequest[] {
-    if (this.#roundNames.size === 0) {
-      for (const { name, yielding = [] } of this.#names) {
-        this.#roundNames.add(name);
-        for (const { request } of yielding) this.#sessions.add(request.session.id);
-      }
-      this.#names.clear();
-    }
-    for (const id of this.#sessions) {
-      if (this.#locks.length > 0) break;
-      this.#sessions.delete(id);
-      this.#locks = [...sessionOf(id)?.requests.values() ?? []];
-    }
-    const isAwaited = ({ resource }: Place) => this.#roundNames.has(resource.name);
-    const locks = this.#locks.splice(0, MANY_HOLDERS).filter(({ places }) => places.some(isAwaited));
-    if (this.#sessions.size + this.#locks.length === 0) this.#roundNames.clear();
-    return locks;
-  }
+/** Returns the holders that get a `yield` for a new wait in `mode`. `waiter` is absent for another daemon. */
+export function holdersToYield({ yielding, heldModes }: Resource, mode: Mode, waiter?: Place): Place[] {
+  if (!yielding || (CONFLICTS[mode] & heldModes) === 0) return [];
+  return [...yielding].filter((holder) => isToYield(holder, waiter, mode));
 }
 
 /** Yields the locks whose holders are to be told that somebody waits, each with its first waiter. */

@@ -107,11 +107,6 @@ export class WaitQueue {
     if (CONFLICTS[mode] & this.modes) this.isSearched = false;
   }
 
-  /** The account with the most waiters. */
-  get mainAccount(): string {
-    return this.#accounts.entries().reduce((most, each) => each[1] > most[1] ? each : most, ["", 0])[0];
-  }
-
   /** The number of waiters of an account. */
   sizeOf(account: string): number {
     return this.#accounts.get(account) ?? 0;

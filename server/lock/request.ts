@@ -331,8 +331,3 @@ export function removeFrom<K, T>(sets: Map<K, Set<T>>, key: K | undefined, remov
 function namesOf(waiter: Waiter): number {
   return waiter instanceof Conversion ? 1 : waiter.wanted.names.length;
 }
-
-/** Returns the account that a request or a conversion counts for. */
-export function accountOf(waiter: Waiter): string {
-  return (waiter instanceof Conversion ? waiter.request : waiter).session.account;
-}

@@ -61,12 +61,6 @@ export class Resource {
     return this.queue?.size ?? 0;
   }
 
-  /** The account of the first conversion, or else of the first waiter. */
-  get waitingAccount(): string {
-    const [first] = this.conversions.size > 0 ? this.conversions : this.queue?.inOrder() ?? [];
-    return first?.request.session.account ?? "";
-  }
-
   /** The set of modes that block the queue: held ones, and the new ones of conversions. */
   get modesAhead(): number {
     return this.heldModes | this.convertingModes;

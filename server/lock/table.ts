@@ -15,15 +15,13 @@ import type { CancelledState, ClientProfile, LossReason, Party } from "../../cli
 import type { Mode } from "../../client/protocol/modes.ts";
 import { clientText } from "../../client/protocol/text.ts";
 import { assert } from "../runtime/assert.ts";
-import { Deadlines, STEPS_MIN, type Task, type Timers } from "../runtime/deadlines.ts";
+import { Deadlines, type Task, type Timers } from "../runtime/deadlines.ts";
 import { Shares } from "../runtime/shares.ts";
 import {
   Answers,
-  isToYield,
+  holdersToYield,
   locksToYield,
   type LockTableLimits,
-  MANY_HOLDERS,
-  MANY_HOLDERS_MS,
   partyOf,
   refuseConversion,
   refuseLock,
@@ -32,7 +30,6 @@ import {
   refuseWait,
   refuseWaits,
   renewed,
-  UntoldHolders,
 } from "./answers.ts";
 import { type Admission, type Claims, TRY_ADMISSION_MS } from "./claims.ts";
 import {
@@ -52,15 +49,7 @@ import {
 } from "./commands.ts";
 import { CONFLICTS, covers, MODE_BIT, union } from "./mode.ts";
 import { modeAt, sortNames } from "./paths.ts";
-import {
-  accountOf,
-  Conversion,
-  LockRequest,
-  Place,
-  SessionLocks,
-  type Waiter,
-  WARNING_SHARE,
-} from "./request.ts";
+import { Conversion, LockRequest, Place, SessionLocks, type Waiter, WARNING_SHARE } from "./request.ts";
 import { Resource } from "./resource.ts";
 import { breakText, refuseSlots, toBreak, withoutSlot } from "./slots.ts";
 import { findCycle, findCycleThrough } from "./wait_graph.ts";
@@ -109,14 +98,8 @@ const ARRIVALS_MAX = 2 ** 36;
 /** How many waits may have the same arrival, since they began at different daemons. */
 const EQUALS_MAX = 2 ** 10;
 const NOTHING: Refused = { modes: 0 };
-/** When at least this many names end at once, their claims are released in steps. */
-const MANY_NAMES = 256;
-/** When at least this many conversions, and waits for several names, are at a name, it is searched rarely. */
+/** A queue with this many multi-name waiters is searched only after one of their blockers has gone. */
 const LONG_QUEUE = 64;
-/** A search that takes longer, in milliseconds, was not interrupted in time: it found nothing to grant. */
-const SLOW_SEARCH_MS = 5;
-/** The longest rest after it, in milliseconds: the whole daemon may have stood still during the search. */
-const REST_MS_MAX = 100;
 
 /** The lock table. */
 export class LockTable {
@@ -133,20 +116,9 @@ export class LockTable {
   readonly #epochMs: () => number;
   readonly #deadlines: Deadlines<Waiter>;
   readonly #timers: Timers;
-  /** Names that were searched in this turn, if their queue is long; true: to be searched after it. */
-  readonly #searched = new Map<string, boolean>();
-  /** Until when the long queues of an account are not searched, since one has taken long. */
-  readonly #resting = new Map<string, number>();
-  readonly #nextSearch: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#searchAgain(now) };
   /** Waits of continued sessions that may close a circle. */
   readonly #unchecked = new Set<LockRequest>();
   readonly #nextCheck: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#checkMore(now) };
-  readonly #untold = new UntoldHolders();
-  readonly #nextTold: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#tellMore(now) };
-  /** Names with many holders that another daemon waits for, and those of the holders who are told next. */
-  readonly #awaited = new Map<string, Mode>();
-  #awaitedHolders: Iterator<readonly [Place, Mode], undefined> | undefined;
-  readonly #nextAwaited: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#tellAwaited(now) };
   /** The number of names that each account uses. */
   readonly #shares: Shares;
   /** The same, counted for each lock and wait. */
@@ -155,13 +127,11 @@ export class LockTable {
   protected readonly reserved: Map<string, number> = new Map();
   /** How many slots are in use of each name that has any but the first. */
   readonly #slotted = new Map<string, number>();
-  /** The number of promotions in the present turn, and the time of that turn. */
-  readonly #promoted = { count: 0, now: -1 };
   #arrivals = 0;
 
   constructor({ claims, effects, timers, limits, epochMs }: LockTableOptions) {
     this.#timers = timers;
-    this.#deadlines = new Deadlines(timers, (waiter, now) => this.#expire(waiter, now), accountOf);
+    this.#deadlines = new Deadlines(timers, (waiter, now) => this.#expire(waiter, now));
     this.#claims = claims;
     this.#emit = effects;
     this.#answers = new Answers(effects, { epochMs, world: claims });
@@ -206,8 +176,7 @@ export class LockTable {
       if (request.conversion) this.#endConversion(request.conversion);
       this.#end(request, "died");
     }
-    const areMany = touched.size > MANY_NAMES;
-    for (const resource of touched) this.#resettle(resource, now, NOTHING, areMany);
+    for (const resource of touched) this.#resettle(resource, now);
   }
 
   /** Sets how much of an account's share of `locksMax` is kept for sessions that it may resume. */
@@ -391,8 +360,7 @@ export class LockTable {
     // released.
     this.#emit({ type: "released-all", session: id, request: command, locks: held.length + released, ended });
     const touched = resourcesOfAll(held);
-    const areMany = touched.size > MANY_NAMES;
-    for (const resource of touched) this.#resettle(resource, now, NOTHING, areMany);
+    for (const resource of touched) this.#resettle(resource, now);
   }
 
   /** Converts a lock in place: it is held in the old mode until it is held in the new one. */
@@ -775,53 +743,19 @@ export class LockTable {
     if (request.hasWaited) return;
     request.hasWaited = true;
     this.#answers.happened("waiting", request);
-    for (const place of request.places) this.#askToYield(place, place.mode, now);
+    for (const place of request.places) this.#askToYield(place, place.mode);
   }
 
   /** Tells the holders that asked for it that `waiter` waits for their locks, in `mode`. */
-  #askToYield(waiter: Place, mode: Mode, now: number): void {
-    for (const holder of this.#untold.toTell(waiter, mode, now)) this.#answers.yieldTo(holder, waiter);
-    if (!this.#untold.isEmpty) this.#timers.set(this.#nextTold, now);
-  }
-
-  #tellMore(now: number): void {
-    while (!this.#untold.isEmpty) {
-      this.#tellOf(this.#untold.take((id) => this.sessions.get(id)));
-      if (this.#timers.isLate(now)) break;
-    }
-    if (!this.#untold.isEmpty) this.#timers.set(this.#nextTold, now);
+  #askToYield(waiter: Place, mode: Mode): void {
+    for (const holder of holdersToYield(waiter.resource, mode, waiter)) this.#answers.yieldTo(holder, waiter);
   }
 
   /** Tells the holders that want to know it that another daemon waits for a name in `mode`; NL: none does. */
   awaited(name: string, mode: Mode, now: number): void {
-    // The name keeps its turn, for the next wait.
-    if (this.#awaited.has(name)) this.#awaited.set(name, "NL");
-    const { yielding } = this.resources.get(name) ?? {};
-    if (!yielding || mode === "NL") return;
-    if (this.#untold.mayTell(yielding.size, now)) {
-      return yielding.forEach((holder) => this.#tellOfOutside(holder, mode, now));
-    }
-    this.#awaited.set(name, mode);
-    this.#timers.set(this.#nextAwaited, now);
-  }
-
-  #tellOfOutside(holder: Place, mode: Mode, now: number): void {
-    if (isToYield(holder, undefined, mode)) this.#answers.yieldToOutside(holder, mode, now);
-  }
-
-  /** Tells some of a crowd of holders of such waits, and then rests. */
-  #tellAwaited(now: number): void {
-    this.#awaitedHolders ??= this.#awaited.entries().flatMap(([name, mode]) => {
-      this.#awaited.delete(name);
-      return [...this.resources.get(name)?.yielding ?? []].map((holder) => [holder, mode] as const);
-    });
-    // Not by the clock: each may cost a write after this turn.
-    for (let count = 0; count < MANY_HOLDERS; count++) {
-      const { done, value } = this.#awaitedHolders.next();
-      if (done) return this.#awaitedHolders = undefined;
-      this.#tellOfOutside(...value, now);
-    }
-    this.#timers.set(this.#nextAwaited, now + MANY_HOLDERS_MS);
+    const resource = this.resources.get(name);
+    if (!resource) return;
+    for (const holder of holdersToYield(resource, mode)) this.#answers.yieldToOutside(holder, mode, now);
   }
 
   /**
@@ -922,7 +856,7 @@ export class LockTable {
    * what is held. Also handles the names of all locks and waits that end meanwhile. `refused` modes are
    * skipped until the claims call {@link retry}.
    */
-  #resettle({ name }: Pick<Resource, "name">, now: number, refused = NOTHING, isOneOfMany = false): void {
+  #resettle({ name }: Pick<Resource, "name">, now: number, refused = NOTHING): void {
     const resource = this.resources.get(name);
     // A late answer may be about a name that is no longer in use.
     if (!resource) return this.#claims.settle(name, "NL", now);
@@ -931,77 +865,13 @@ export class LockTable {
     for (const each of touched) {
       touched.delete(each);
       const passed = each === resource ? refused : NOTHING;
-      if ((passed === NOTHING || this.#rests(each)) && this.#isSearchedLater(each, now)) continue;
       if (each.conversions.size > 0) this.#promoteConversions(each, now, passed.modes);
       if (each.queue?.size && !isSearchedInVain(each)) {
-        const startMs = hasLongQueue(each) ? this.#timers.runningMs() : undefined;
         this.#promoteWaiters(each, { now, passed, touched });
-        if (startMs !== undefined) this.#restIfSlow(each, startMs, now);
       }
-      this.#claims.settle(each.name, union(each.claimedModes), now, isOneOfMany);
+      this.#claims.settle(each.name, union(each.claimedModes), now);
       this.#dropIfEmpty(each);
     }
-  }
-
-  /** After a slow search, leaves as much time to others before the next one for its main account [P-86]. */
-  #restIfSlow({ queue }: Resource, startMs: number, now: number): void {
-    const endMs = this.#timers.runningMs();
-    if (!queue || endMs - startMs <= SLOW_SEARCH_MS) return;
-    this.#resting.set(queue.mainAccount, endMs + Math.min(endMs - startMs, REST_MS_MAX));
-    this.#timers.set(this.#nextSearch, now);
-  }
-
-  #rests(resource: Resource | undefined): boolean {
-    if (this.#resting.size === 0 || !resource?.queue?.size) return false;
-    return hasLongQueue(resource) && this.#resting.has(resource.queue.mainAccount);
-  }
-
-  /**
-   * Whether the long queue of a name is searched after this turn, since it was searched in it, or rests.
-   * Thousands of locks or waits may end at once, and a search after each would stop the daemon for seconds.
-   */
-  #isSearchedLater(resource: Resource, now: number): boolean {
-    const { name, waiting, conversions } = resource;
-    if (waiting + conversions.size > 0 && this.#isPromotedLater(resource, now)) return true;
-    if (!hasLongQueue(resource)) return false;
-    const isLater = this.#searched.has(name) || this.#rests(resource);
-    this.#searched.set(name, isLater);
-    this.#timers.set(this.#nextSearch, now);
-    return isLater;
-  }
-
-  /**
-   * Whether the next waiters of a name are granted after this turn, since it has taken long already: one
-   * release may grant thousands. Until then they block new requests as before.
-   */
-  #isPromotedLater({ name }: Resource, now: number): boolean {
-    const promoted = this.#promoted;
-    promoted.count = promoted.now === now ? promoted.count + 1 : 1;
-    promoted.now = now;
-    if (!this.#timers.isLate(now) || promoted.count <= STEPS_MIN) return false;
-    this.#searched.set(name, true);
-    this.#timers.set(this.#nextSearch, now);
-    return true;
-  }
-
-  #searchAgain(now: number): void {
-    for (const [account, untilMs] of this.#resting) if (untilMs <= now) this.#resting.delete(account);
-    let resting = 0;
-    for (const [name, isWanted] of [...this.#searched]) {
-      if (this.#rests(this.resources.get(name))) {
-        resting++;
-        continue;
-      }
-      // The names that are left come first in the next turn.
-      if (this.#timers.isLate(now)) break;
-      this.#searched.delete(name);
-      // Not NOTHING, with which it could be put off once more, and then come after the others.
-      if (isWanted) this.#resettle({ name }, now, { modes: 0 });
-    }
-    this.#timers.set(
-      this.#nextSearch,
-      this.#searched.size > resting ? now : Math.min(...this.#resting.values()),
-    );
   }
 
   /** Grants the next waiters of a name. Names that must be processed again are added to `touched`. */
@@ -1056,9 +926,6 @@ export class LockTable {
       for (const head of resource.queue?.free(() => resource.modesAhead, () => modes, ready) ?? []) {
         promote(head);
         found++;
-        // The next search must get further: it would begin with a request that still waits, and is ready.
-        const isPassed = head.request.state !== "waiting" || !hasEnough(head.request, isFree);
-        if (isPassed && this.#isPromotedLater(resource, now)) return;
       }
     } while (found > 0);
     resource.queue!.isSearched = true;
@@ -1153,7 +1020,7 @@ export class LockTable {
     if (!isFree) {
       if (conversion.dueMs !== Infinity) this.#deadlines.add(conversion);
       this.#conversionWaits(conversion);
-      return this.#askToYield(conversion.place, conversion.mode, now);
+      return this.#askToYield(conversion.place, conversion.mode);
     }
     const admission = this.#admit(conversion, now);
     const mayWait = admission !== "outside" || waitMs === 0 || !refusal;
@@ -1204,7 +1071,6 @@ export class LockTable {
       const admission = this.#admit(conversion, now);
       if (admission === "outside") passed |= MODE_BIT[conversion.mode];
       this.#decideConversion(conversion, admission, now);
-      if (conversion.state !== "waiting" && this.#isPromotedLater(resource, now)) return;
     }
   }
 
@@ -1266,10 +1132,6 @@ function outsideText(holder: Party | undefined): string {
 
 function resourcesOfAll(requests: readonly LockRequest[]): Set<Resource> {
   return new Set(requests.flatMap(({ places }) => places.map(({ resource }) => resource)));
-}
-
-function hasLongQueue({ queue, conversions }: Resource): boolean {
-  return conversions.size + (queue?.severalSize ?? 0) >= LONG_QUEUE;
 }
 
 /**

@@ -154,7 +154,6 @@ export class Connections {
     this.#ending = new Deadlines(
       options.timers,
       ({ conversation }) => conversation.ended(),
-      ({ conversation }) => conversation.account ?? "",
     );
     this.#heartbeats = new Heartbeats(options.timers, () => this.#flush());
   }

@@ -7,19 +7,8 @@
  */
 import { assert } from "./assert.ts";
 
-/**
- * How many entries of one kind expire in a row: thousands may be due at once, and requests must not wait for
- * all of them.
- */
-const EXPIRED_MAX = 64;
-/** How many due entries are sorted by account for each that is taken. All at once would take a long turn. */
-const SORTED_MAX = 1_024;
-/** How many steps of such work a turn does though it is late: the machine may have held it up. */
-export const STEPS_MIN = 4;
-/** How long work that can be interrupted may take in one turn, in milliseconds. */
-const WORK_MS = 3;
-/** When a turn is too long for any further step, in milliseconds: one may end thousands of locks. */
-const LONG_TURN_MS = 30;
+/** How long interruptible work may run before it yields to the event loop, in milliseconds. */
+export const WORK_BUDGET_MS = 3;
 /** How long the work on one queue of files may take, in milliseconds: a turn may have several. */
 const QUEUE_MS = 15;
 
@@ -119,67 +108,6 @@ export class Heap<T extends Timed> {
 }
 
 /**
- * A heap in which the thousands of deadlines of one account do not delay those of others [P-86]. Entries are
- * taken in their order, until many were due in a row. Then accounts take turns, until none is due.
- */
-export class FairHeap<T extends Timed> extends Heap<T> {
-  readonly #accountOf: (entry: T) => string;
-  /** Due entries that have left the common heap, by account; the first one has the next turn. */
-  readonly #overdue = new Map<string, Heap<T>>();
-  /** The account of each of these entries. */
-  readonly #accounts = new Map<T, string>();
-  #dueInRow = 0;
-
-  constructor(accountOf: (entry: T) => string = () => "", onSooner?: () => void) {
-    super(onSooner);
-    this.#accountOf = accountOf;
-  }
-
-  override get size(): number {
-    return super.size + this.#accounts.size;
-  }
-
-  /** While accounts take turns, returns a deadline that has passed, though not always the earliest. */
-  override nextMs(): number {
-    return this.#overdue.size === 0 ? super.nextMs() : this.#overdue.values().next().value!.nextMs();
-  }
-
-  override remove(entry: T): void {
-    const account = this.#accounts.size === 0 ? undefined : this.#accounts.get(entry);
-    if (account === undefined) return super.remove(entry);
-    const own = this.#overdue.get(account)!;
-    own.remove(entry);
-    this.#accounts.delete(entry);
-    if (own.size === 0) this.#overdue.delete(account);
-  }
-
-  override takeDue(now: number): T | undefined {
-    const isInOrder = this.#dueInRow < EXPIRED_MAX && this.#overdue.size === 0;
-    const entry = isInOrder ? super.takeDue(now) : this.#takeInTurn(now);
-    this.#dueInRow = this.nextMs() <= now ? this.#dueInRow + 1 : 0;
-    return entry;
-  }
-
-  #takeInTurn(now: number): T | undefined {
-    for (let count = 0; count < SORTED_MAX; count++) {
-      const entry = super.takeDue(now);
-      if (!entry) break;
-      const account = this.#accountOf(entry);
-      this.#overdue.getOrInsertComputed(account, () => new Heap()).add(entry);
-      this.#accounts.set(entry, account);
-    }
-    const [next] = this.#overdue;
-    const entry = next?.[1].takeDue(now);
-    if (!next || !entry) return undefined;
-    const [account, own] = next;
-    this.#accounts.delete(entry);
-    this.#overdue.delete(account);
-    if (own.size > 0) this.#overdue.set(account, own);
-    return entry;
-  }
-}
-
-/**
  * The tasks of one daemon that are due at some time.
  *
  * ```ts
@@ -219,19 +147,14 @@ export class Timers extends Heap<Task> {
     const due: Task[] = [];
     for (let task = this.takeDue(now); task; task = this.takeDue(now)) due.push(task);
     for (const task of due) {
-      this.#taskEndsMs = this.runningMs() + WORK_MS;
+      this.#taskEndsMs = this.runningMs() + WORK_BUDGET_MS;
       task.run(now);
     }
   }
 
   /** Whether a turn that began at `now`, or its present task, should leave the rest to a later turn. */
   isLate(now: number): boolean {
-    return this.runningMs() >= Math.max(now + WORK_MS, this.#taskEndsMs);
-  }
-
-  /** Whether it should do so even if it has taken only one step. */
-  isVeryLate(now: number): boolean {
-    return this.isLate(now + LONG_TURN_MS);
+    return this.runningMs() >= Math.max(now + WORK_BUDGET_MS, this.#taskEndsMs);
   }
 
   /**
@@ -250,15 +173,15 @@ export class Timers extends Heap<Task> {
 /**
  * The deadlines of all entries of one kind. It is itself a task of the daemon, due with the first of them.
  */
-export class Deadlines<T extends Timed> extends FairHeap<T> implements Task {
+export class Deadlines<T extends Timed> extends Heap<T> implements Task {
   dueMs = Infinity;
   heapIndex = -1;
   readonly #timers: Timers;
   readonly #expire: (entry: T, now: number) => void;
 
   /** `expire` is called with each entry that is due, after its removal from the heap. */
-  constructor(timers: Timers, expire: (entry: T, now: number) => void, accountOf?: (entry: T) => string) {
-    super(accountOf);
+  constructor(timers: Timers, expire: (entry: T, now: number) => void) {
+    super();
     this.#timers = timers;
     this.#expire = expire;
   }
@@ -274,14 +197,11 @@ export class Deadlines<T extends Timed> extends FairHeap<T> implements Task {
     if (isFirst) this.#timers.set(this, this.nextMs());
   }
 
-  /** Handles the entries that are due. After very many, or slow ones, the rest waits. */
+  /** Expires due entries in order until the work budget is spent. The rest stay due for the next call. */
   run(now: number): void {
-    for (let count = 0; count < EXPIRED_MAX; count++) {
-      if (count >= STEPS_MIN && this.#timers.isLate(now)) break;
-      const entry = this.takeDue(now);
-      if (!entry) break;
+    for (let entry = this.takeDue(now); entry; entry = this.takeDue(now)) {
       this.#expire(entry, now);
-      if (this.#timers.isVeryLate(now)) break;
+      if (this.#timers.isLate(now)) break;
     }
     this.#timers.set(this, this.nextMs());
   }

@@ -528,7 +528,7 @@ export class KeptLocks {
     { detachedSessionsMax }: { readonly detachedSessionsMax: number },
   ) {
     this.#store = store;
-    this.#due = new Deadlines(timers, (kept, now) => this.#release(kept, now), ({ account }) => account);
+    this.#due = new Deadlines(timers, (kept, now) => this.#release(kept, now));
     this.#shares = new Shares("detachedSessionsMax", detachedSessionsMax);
   }
 

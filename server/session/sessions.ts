@@ -68,8 +68,6 @@ const WITHDRAWAL_LOOK_MS = 60_000;
  */
 const BRIEF_SHARE = 1 / 2;
 
-/** After this many waits, a drain leaves those of further sessions to the next turn. */
-const REFUSED_PER_TURN = 5_000;
 /** A drain looks at this many sessions per millisecond at most, on average. */
 const LOOKED_AT_PER_MS = 100;
 /**
@@ -117,9 +115,6 @@ export class Sessions {
   #commandMs: number | undefined;
   /** Ends the sessions whose access has expired. */
   readonly #withdrawal: Task = { dueMs: Infinity, heapIndex: -1, run: () => this.endWithdrawn() };
-  /** The sessions whose waits a drain has refused, and the task for the others. */
-  readonly #drained = new Set<SessionId>();
-  readonly #nextRefusals: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#refuseWaits(now) };
   /** When a drain looks for idle sessions again, and the task that causes a turn then. */
   #nextLookMs = -Infinity;
   readonly #nextLook: Task = { dueMs: Infinity, heapIndex: -1, run: () => {} };
@@ -131,7 +126,7 @@ export class Sessions {
     this.gate = options.gate;
     this.observer = options.observer;
     this.store = options.store;
-    this.#detached = new Deadlines(options.timers, (session) => this.end(session), ({ account }) => account);
+    this.#detached = new Deadlines(options.timers, (session) => this.end(session));
     this.kept = new KeptLocks(options.store, options.timers, options.limits);
     this.watches = new Watches({
       limits: options.limits,
@@ -366,7 +361,6 @@ export class Sessions {
     if (effect.type === "broken") this.audit("lock.broken", breakRecord(effect));
     // A session that ended before a late effect needs no answer.
     if (!session) return effect.type === "lost" ? this.kept.lost(effect.session, effect.lock) : undefined;
-    this.watches.tellAll(session.id);
     if ("request" in effect) {
       if (effect.request === OWN_REQUEST) return;
     } else if (this.kept.has(session.id, effect.lock)) {
@@ -437,7 +431,6 @@ export class Sessions {
    * come back with another access key of their subject are only disconnected.
    */
   endWithdrawn(): void {
-    const { timers } = this.#options;
     const now = this.clock.now();
     this.#awaitWithdrawal();
     for (const session of [...this.#sessions.values()]) {
@@ -460,8 +453,6 @@ export class Sessions {
       }
       this.audit("session.withdrawn", { session: id, subject, client, reason: ended });
       void this.dismiss(session, ended);
-      // The others can do nothing until then.
-      if (timers.isVeryLate(now)) return timers.set(this.#withdrawal, now);
     }
   }
 
@@ -478,21 +469,10 @@ export class Sessions {
     for (const session of untold) {
       if (!this.staysToTheEnd(session)) session.listener?.drain?.(closesInMs);
     }
-    this.#refuseWaits(now);
-  }
-
-  /** Refuses the waits of some more sessions for a drain: there may be hundreds of thousands. */
-  #refuseWaits(now: number): void {
-    let refused = 0;
     this.store.drain(now, (id) => {
       const session = this.#sessions.get(id);
-      if (session !== undefined && this.mayWait(session)) return true;
-      if (refused >= REFUSED_PER_TURN || this.#drained.has(id)) return true;
-      this.#drained.add(id);
-      refused += this.store.countsOf(id).waits;
-      return false;
+      return session !== undefined && this.mayWait(session);
     });
-    if (refused >= REFUSED_PER_TURN) this.#options.timers.set(this.#nextRefusals, now);
   }
 
   /**

@@ -127,8 +127,8 @@ export interface Store {
    */
   blockOf?(session: SessionId, lock: number): ValueBlock | undefined;
   /**
-   * Returns what to wait for before more commands of a session are read, if its account has too many that are
-   * not answered: the answers to those of this session, which come within seconds. Absent in a store that
+   * Returns what to wait for before more commands of a session are read, if too many are pending.
+   * Callers check this after every command. Absent in a store that
    * answers nearly all commands within the call.
    */
   backlogOf?(session: SessionId): Promise<void> | undefined;

@@ -162,8 +162,6 @@ export class EtcdStage extends StoreStage {
   readonly stores: readonly EtcdStore[];
   /** The host of each daemon. Its clock stands still when the machine does. */
   readonly hosts: { readonly clock: string; zeroMs: number }[];
-  /** Resolves when the sockets of a daemon have had a turn. */
-  nextLook = () => turnsPass(1);
 
   constructor(options: EtcdStageOptions) {
     const { prefix = "t/", daemons = 3, calls, leaseMs = 60_000, limits, wake = () => {}, deliver } = options;
@@ -188,8 +186,6 @@ export class EtcdStage extends StoreStage {
           deliver?.(effect, index);
         },
         wake,
-        answer: (_session, work) => Promise.resolve(work()),
-        nextLook: () => this.nextLook(),
         onBroken: (error) => reportError(error),
       })
     );

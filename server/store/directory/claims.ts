@@ -34,7 +34,7 @@ import { isBelow } from "../../lock/paths.ts";
 import type { LockRequest, Place } from "../../lock/request.ts";
 import { OTHER_SLOTS, slotNames } from "../../lock/slots.ts";
 import { GraceMarks, hasMarks, type Runs, type Slots } from "./grace_marks.ts";
-import { type Asker, Journals, type TakenSession } from "./journal.ts";
+import { Journals, type TakenSession } from "./journal.ts";
 import { Ledger, LedgerBusyError, LedgerError } from "./ledger.ts";
 import {
   claimRange,
@@ -70,10 +70,6 @@ export const RETRY_MS_MIN = 1;
 /** How often a lock file is opened again that was removed between opening and locking. */
 const REOPEN_TRIES = 100;
 
-/** Number of claims that are released at once, of those that are {@link Claims.settle | one of many}. */
-const SETTLED_AT_ONCE = 256;
-/** Delay until the next of them, in milliseconds. */
-const SETTLED_EVERY_MS = 1;
 /**
  * How often a lock is tried without a pause that no other daemon can keep: one that waits for it has it only
  * until it has checked the grace mark. That takes microseconds, unless it is paused or reads a long journal.
@@ -150,9 +146,6 @@ export class LocalClaims implements Claims {
   /** Files that other processes hold, with the time of the next try. */
   readonly #retries: Deadlines<LockFile>;
   readonly #notesTask: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#writeNotes(now) };
-  readonly #settleTask: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#settleSome(now) };
-  /** Unused claims that are released in steps. */
-  readonly #unsettled: LockFile[] = [];
   /** Files whose claim or grace mark is too strong, since a call has failed. */
   readonly #tooStrong = new Set<LockFile>();
   /** Files whose holders want to know when others wait. */
@@ -175,7 +168,7 @@ export class LocalClaims implements Claims {
       this.#host?.retry(file.name, now);
       // Requests that still wait have registered for the next try.
       if (file.heapIndex === -1) this.endAwaiting(file.name);
-    }, ({ name }) => this.#host?.waiterOf(name) ?? "");
+    });
     this.#unwiped = { files: [], dueMs: clock.now() + FORMER_MARKS_INTERVAL_MS };
     this.#isSole = sole;
     this.#calls = calls;
@@ -196,7 +189,6 @@ export class LocalClaims implements Claims {
     const { resource, mode, graceMs: sessionMs, request, from = "NL", competes = false } = wanted;
     const file = this.#files.open(resource.name, now);
     if ("code" in file) return file;
-    if (file.isUnsettled) this.#settle(file, "NL", now);
     // NL conflicts with no other mode.
     const graceMs = mode === "NL" ? 0 : sessionMs;
     const before = file.claim;
@@ -291,7 +283,6 @@ export class LocalClaims implements Claims {
   reclaim(place: ClaimedLock, run: number, union: Mode, now: number): boolean | Fault {
     const file = this.#files.open(place.resource.name, now);
     if ("code" in file) return { code: "STORE_UNAVAILABLE", message: file.message };
-    if (file.isUnsettled) this.#settle(file, "NL", now);
     const before = file.claim;
     // A worker has opened it again already, since it reads the file first.
     const unopened = this.#host && this.#files.reopenIfDeleted(file);
@@ -410,32 +401,17 @@ export class LocalClaims implements Claims {
     this.#noteSoon(now);
   }
 
-  settle(name: string, union: Mode, now: number, isOneOfMany = false): void {
+  settle(name: string, union: Mode, now: number): void {
     const file = this.#files.get(name);
-    if (!file || file.claim === union) return;
-    if (union === "NL" && isOneOfMany && !this.#isSole) {
-      if (!file.isUnsettled) this.#unsettled.push(file);
-      file.isUnsettled = true;
-      if (this.#settleTask.heapIndex === -1) this.#timers.set(this.#settleTask, now);
-    } else this.#settle(file, union, now);
+    if (file && file.claim !== union) this.#settle(file, union, now);
   }
 
-  /** Releases some of the unused claims whose release was delayed. */
-  #settleSome(now: number, files = this.#timers.takeSome(this.#unsettled, SETTLED_AT_ONCE)): void {
-    for (const file of files) {
-      if (file.isUnsettled && file.fd >= 0) this.#settle(file, "NL", now);
-    }
-    this.#timers.set(this.#settleTask, this.#unsettled.length > 0 ? now + SETTLED_EVERY_MS : Infinity);
-  }
-
-  /** Does all releases that were delayed. */
-  protected settleAll(now: number): void {
-    this.#settleSome(now, this.#unsettled.splice(0));
+  /** Wipes the grace marks that {@link settle} has deferred. */
+  protected wipeDeferredMarks(): void {
     this.#wipeMarks(this.#marked.splice(0));
   }
 
   #settle(file: LockFile, union: Mode, now: number): void {
-    file.isUnsettled = false;
     if (file.value && !covers(union, "PW")) this.#values.forgetWriter(file);
     if (union === "NL" && file.marks.knowsDead && this.#calls.read(file.fd, this.#head.fill(0), 0) > 0) {
       this.#marks.wipeExpired(file, this.#head);
@@ -931,7 +907,7 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
   }
 
   unlockAll(): void {
-    this.settleAll(this.#options.clock.now());
+    this.wipeDeferredMarks();
     this.#files.giveUpAll();
   }
 
@@ -977,8 +953,6 @@ export type OnBroken = (left: readonly Party[] | Fault, now: number) => void;
 export interface ArbiterHost {
   /** The locks of others on the name may have changed. */
   retry(name: string, now: number): void;
-  /** Returns the account of the first one who waits for the name: its retries are in that one's turn. */
-  waiterOf(name: string): string;
   /** The claim on the name was lost. */
   lose(name: string, now: number): void;
   /** The answer to an admission that came `"later"`. */
@@ -987,8 +961,8 @@ export interface ArbiterHost {
   beforeTelling(request: LockRequest, tell: () => void): void;
   /** The `"later"` answer to a value. */
   valueSet(command: SetValue, refusal: Fault | undefined): void;
-  /** Returns a session with its account; undefined when it has ended. */
-  askerOf(session: SessionId): Asker | undefined;
+  /** Whether a session is still open. */
+  hasSession(session: SessionId): boolean;
   /** Returns a holder of the name here, for people at other daemons. */
   holderOf(name: string): HolderNote | undefined;
   /** Handles a request at another daemon that waits for a name in `mode`; NL: none does. */
@@ -1020,7 +994,7 @@ export interface Arbiter extends Claims {
   /** Reads the locks of others on these names, and calls `done` with them, at the latest after a second. */
   look(names: readonly string[], now: number, done: (outside: Outsiders) => void, session: SessionId): void;
   /** See {@link Store.backlogOf}. */
-  backlogOf?(asker: Asker): Promise<void> | undefined;
+  backlogOf?(session: SessionId): Promise<void> | undefined;
   /**
    * Returns how long the claims on these names, and all later grants, stay valid if the server is never heard
    * from again, in milliseconds; Infinity if they end only with this kernel.

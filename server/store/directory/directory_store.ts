@@ -63,14 +63,16 @@ import {
   type Outsiders,
 } from "./claims.ts";
 
-/** With so many unanswered reads on NFS, a session is not read until they are answered. */
-const READS_MAX = 1_024;
+/** Pending NFS reads at which a session is paused. Their responses may all be built in one go. */
+const READS_MAX = 16;
+/** The limit while the file server is unavailable. It is higher so that heartbeats still get through. */
+const STALLED_READS_MAX = 1_024;
 
-/** The unanswered `who`, `explain` and `list` requests of a session. */
+/** The pending `who`, `explain` and `list` requests of a session. */
 interface Reads {
   count: number;
-  /** Resolves when the last one is answered. */
-  last: Promise<void>;
+  /** Set while the session is paused; resolves when no read is pending. */
+  backlog?: PromiseWithResolvers<void>;
 }
 
 /** Options of {@link DirectoryStore}. */
@@ -81,8 +83,6 @@ export interface DirectoryStoreOptions {
   readonly limits: LockTableLimits;
   /** The name of this daemon in its notes for people at other daemons, e.g. `app3[4711]`. */
   readonly daemon: string;
-  /** Makes an answer in the share of a session's client; resolves when that is done. Default: at once. */
-  readonly answer?: (session: SessionId, work: () => void) => Promise<void>;
   /** Logs the fault of a lock file at a resume, and returns what the client is told. Default: all of it. */
   readonly report?: (fault: Fault) => Fault;
   /** Makes the arbiter, which keeps the claims. */
@@ -124,22 +124,20 @@ export class DirectoryStore extends LockTable implements Store {
   /** For each lock, the time limit of its last renewal that had to wait for the journal. */
   readonly #renewing = new WeakMap<LockRequest, Task>();
   readonly #reads = new WeakMap<SessionLocks, Reads>();
-  readonly #answer: DirectoryStoreOptions["answer"];
   readonly #report: DirectoryStoreOptions["report"];
 
   /** Throws the errors of `arbiter`. */
   constructor(
-    { effects, clock, timers, limits, daemon, answer, report, arbiter: makeArbiter }: DirectoryStoreOptions,
+    { effects, clock, timers, limits, daemon, report, arbiter: makeArbiter }: DirectoryStoreOptions,
   ) {
     const arbiter = makeArbiter({
       retry: (name, now) => table.retry(name, now),
-      waiterOf: (name) => table.resources.get(name)?.waitingAccount ?? "",
       lose: (name, now) => table.lose(name, "store", now),
       admitted: (candidate, answer, now) => table.admitted(candidate, answer, now),
       beforeTelling: (request, tell) => table.#saved ? table.#saved.beforeTelling(request, tell) : tell(),
       valueSet: (command, refusal) => table.valueSet(command, refusal),
       holderOf: (name) => table.#holderOf(name),
-      askerOf: (id) => table.sessions.get(id),
+      hasSession: (id) => table.sessions.has(id),
       awaited: (name, mode, now) => table.awaited(name, mode, now),
     });
     super({ claims: arbiter, effects, timers, limits, epochMs: () => epochMsOf(clock) });
@@ -152,7 +150,6 @@ export class DirectoryStore extends LockTable implements Store {
     this.#timers = timers;
     this.#arbiter = arbiter;
     this.guarantee = arbiter.guarantee;
-    this.#answer = arbiter.guarantee === "nfs" ? answer : undefined;
   }
 
   /** Opens a directory on this machine. Throws a LedgerError when it is unusable. */
@@ -498,7 +495,7 @@ export class DirectoryStore extends LockTable implements Store {
 
   who(session: SessionId, request: number, name: string, now: number): void {
     const meetings = meetingPoints(name);
-    const answer = this.#inTurn<Outsiders>(session, (outsideOf) => {
+    const answer = this.#trackRead<Outsiders>(session, (outsideOf) => {
       const state = nameState(this.resources, name, WHO_PARTIES_MAX, this.#epochMs);
       const [own, atMeetings] = [outsideOf(name), meetings.map(outsideOf)];
       const fault = state.heldCount === 0 ? whyUnknown([own, ...atMeetings]) : undefined;
@@ -528,7 +525,7 @@ export class DirectoryStore extends LockTable implements Store {
   explain(session: SessionId, request: number, name: string, now: number): void {
     const names = this.#explain(name, () => NOTHING_OUTSIDE).map((explained) => explained.name);
     const own = [name, ...meetingPoints(name)];
-    const answer = this.#inTurn<Outsiders>(session, (outsideOf) => {
+    const answer = this.#trackRead<Outsiders>(session, (outsideOf) => {
       const explained = this.#explain(name, outsideOf);
       const fault = explained[0]?.heldCount === 0 ? whyUnknown(own.map(outsideOf)) : undefined;
       if (fault) this.#emit({ type: "refused", session, request, ...fault });
@@ -554,30 +551,28 @@ export class DirectoryStore extends LockTable implements Store {
     this.#arbiter.look(names, now, (outsideOf) => done(withSlots(outsideOf)), session);
   }
 
-  /**
-   * Returns a callback that answers a read in a turn of its client, after its earlier ones. On NFS thousands
-   * may become ready at once, and each can take milliseconds.
-   */
-  #inTurn<T>(id: SessionId, answer: (found: T) => void): (found: T) => void {
+  /** Counts a read towards the session's backlog until the returned callback has sent the response. */
+  #trackRead<T>(id: SessionId, respond: (found: T) => void): (found: T) => void {
     const session = this.sessions.get(id);
-    if (!this.#answer || !session) return answer;
-    const reads = this.#reads.getOrInsert(session, { count: 0, last: Promise.resolve() });
-    const { promise, resolve } = Promise.withResolvers<T>();
-    const isWanted = () => this.sessions.get(id) === session && !this.#closed;
+    if (this.guarantee !== "nfs" || !session) return respond;
+    const reads = this.#reads.getOrInsert(session, { count: 0 });
     reads.count++;
-    reads.last = reads.last.then(async () => {
-      const found = await promise;
-      if (isWanted()) await this.#answer?.(id, () => isWanted() && answer(found));
-      reads.count--;
-    });
-    return resolve;
+    return (found) => {
+      if (this.sessions.get(id) === session && !this.#closed) respond(found);
+      if (--reads.count > 0) return;
+      this.#reads.delete(session);
+      reads.backlog?.resolve();
+    };
   }
 
   backlogOf(id: SessionId): Promise<void> | undefined {
     const session = this.#arbiter.backlogOf && this.sessions.get(id);
     if (!session) return undefined;
     const reads = this.#reads.get(session);
-    return reads && reads.count >= READS_MAX ? reads.last : this.#arbiter.backlogOf?.(session);
+    if (reads && reads.count >= (this.available ? READS_MAX : STALLED_READS_MAX)) {
+      return (reads.backlog ??= Promise.withResolvers<void>()).promise;
+    }
+    return this.#arbiter.backlogOf?.(id);
   }
 
   override tellOfWaiters(id: SessionId): void {
@@ -590,7 +585,7 @@ export class DirectoryStore extends LockTable implements Store {
   }
 
   list(session: SessionId, request: number, query: ListQuery): void {
-    const answer = this.#inTurn<LeftNames>(session, (left) => {
+    const answer = this.#trackRead<LeftNames>(session, (left) => {
       const page = listNames(this.resources, query, this.#epochMs, left);
       this.#emit({ type: "listed", session, request, ...page });
     });

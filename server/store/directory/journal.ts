@@ -100,12 +100,10 @@ export function slotsOfJournals(directory: string, own?: number): ReadonlySet<nu
   return new Set(names.flatMap((match) => match && Number(match[2]) !== own ? Number(match[1]) : []));
 }
 
-/** The session in whose share of a worker's time something is done. */
+/** The client that is trying to resume a session. */
 export interface Asker {
   readonly id: string;
   readonly account: string;
-  /** Such work has half of all turns, however many clients ask for locks. */
-  readonly isUrgent?: boolean;
   /** Returns false when the answer is of no use any more. */
   readonly isWanted?: (() => boolean) | undefined;
 }

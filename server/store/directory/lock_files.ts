@@ -417,8 +417,6 @@ export class LockFile implements Timed {
   /** When a lock was last granted or weakened (monotonic ms), and whether its holder must still be noted. */
   grantedMs = 0;
   unnoted = false;
-  /** Whether the claim is unused, and still has to be released. */
-  isUnsettled = false;
   /** Whether the claim was released, and its grace mark still has to be wiped. */
   isMarked = false;
   /**

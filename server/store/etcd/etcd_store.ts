@@ -28,8 +28,8 @@ import type {
   Party,
   ValueBlock,
 } from "../../../client/protocol/messages.ts";
-import { type Clock, epochMsOf } from "../../runtime/clock.ts";
-import { FairHeap } from "../../runtime/deadlines.ts";
+import { type Clock, epochMsOf, runningOf } from "../../runtime/clock.ts";
+import { Heap, WORK_BUDGET_MS } from "../../runtime/deadlines.ts";
 import type { Log } from "../../runtime/log.ts";
 import { Shares } from "../../runtime/shares.ts";
 import {
@@ -37,9 +37,9 @@ import {
   describeWish,
   doneOf,
   explain,
+  holdersToYield,
   locksToYield,
   type LockTableLimits,
-  MANY_HOLDERS,
   nameState,
   partyOf,
   pathHolders,
@@ -48,7 +48,6 @@ import {
   refuseRepeat,
   refuseValue,
   renewed,
-  UntoldHolders,
 } from "../../lock/answers.ts";
 import {
   type Acquire,
@@ -69,7 +68,6 @@ import {
 import { covers } from "../../lock/mode.ts";
 import { modeAt } from "../../lock/paths.ts";
 import {
-  accountOf,
   addTo,
   type ContinuedRequest,
   Conversion,
@@ -93,7 +91,7 @@ import {
   type Store,
   type StoreEffect,
 } from "../store.ts";
-import { BackgroundWork, batched, CallLimiter, type CallPriority, Quota } from "./background.ts";
+import { BackgroundWork, batched } from "./background.ts";
 import { type EtcdCalls, EtcdFault, get, type Outcome, put, remove, unchanged } from "./calls.ts";
 import {
   type BlockValue,
@@ -124,7 +122,6 @@ import {
   refused,
   refuseWait,
   type Reply,
-  type Sending,
   SendOrder,
   tooLate,
   unavailable,
@@ -158,13 +155,6 @@ export interface EtcdStoreOptions {
   readonly emit: (effect: StoreEffect) => void;
   /** Called when an effect was emitted outside of a turn. */
   readonly wake: () => void;
-  /**
-   * Makes an answer in the share of a session's client, when that has read enough of the earlier ones.
-   * Resolves when it is done.
-   */
-  readonly answer: (session: SessionId, work: () => void) => Promise<void>;
-  /** Resolves when the daemon's sockets have had a turn. */
-  readonly nextLook: () => Promise<void>;
   readonly onBroken: (error: unknown) => void;
 }
 
@@ -197,27 +187,11 @@ const PROMOTION_OPERATIONS_MAX = 50;
  * done.
  */
 const PROMOTIONS_MAX = 64;
-/** Deadlines that are handled before the sockets have a turn: thousands may be due at once. */
-const DUE_PER_LOOK = 256;
-/** The same for tasks of requests: those that make no call would follow each other without a pause. */
-const TASKS_PER_LOOK = 256;
-/** The part of the time in which crowds of holders are told who waits. */
-const TELLING_SHARE = 1 / 4;
-/** A longer queue is looked through only as far as {@link SCANNED_PER_LOOK} allows. */
-const SHORT_QUEUE_MAX = 64;
-/** Waits in such queues that are looked at before the sockets have a turn: each change asks for it. */
-const SCANNED_PER_LOOK = 20_000;
 /**
  * Unanswered commands of all accounts, at which those who have many are held up. One account alone gets three
  * quarters: more than a session needs to renew all the locks at once that it may have by default.
  */
 const UNANSWERED_MAX = 40_000;
-/** A try with this many keys in its way is costly: etcd reads 400 of them in a millisecond. */
-const CROWD_MIN = 250;
-/** Transactions of one account that compare the keys of a name at once, if they compare no other name. */
-const LANES = 16;
-/** Names of sessions from other daemons that are restored before the sockets have a turn. */
-const RESTORED_PER_LOOK = 1_000;
 /** How long a command about a lock waits for its turn, in milliseconds: later tasks are kept until then. */
 const TURN_MS_MAX = 60_000;
 
@@ -237,25 +211,14 @@ export class EtcdStore implements Store {
   readonly #sessions: EtcdSessions;
   readonly #order = new SendOrder();
   /** Also has all waits of the cluster that end: see {@link EtcdStore.#deleteOverdue}. */
-  readonly #deadlines: FairHeap<LocalRequest | LocalConversion | Reply | Waiter>;
+  readonly #deadlines: Heap<LocalRequest | LocalConversion | Reply | Waiter>;
   /** Requests that have waited long for their turn. They are due, too, as soon as etcd is silent. */
   readonly #undecided = new Set<LocalRequest | LocalConversion | Waiter>();
-  readonly #dueQuota: Quota;
-  readonly #taskTurns: CallLimiter;
-  readonly #breakTurns: CallLimiter;
-  readonly #searchTurns: CallLimiter;
-  readonly #scanQuota: Quota;
-  readonly #restoreQuota: Quota;
-  /** Names with long queues at which waits may be granted, once there is time to look. */
-  readonly #unscanned = new Set<string>();
   /** Sessions whose waits are being searched for deadlocks. */
   readonly #searching = new Set<EtcdSession>();
   /** Makes effects from the mirror's data; the last one is in `#said`. */
   readonly #answers: Answers;
   #said: Effect | undefined;
-  readonly #untold = new UntoldHolders();
-  /** When more of them may be told. */
-  #tellMs = 0;
   /** Called when watches have missed events. */
   #onMissed: (() => void) | undefined;
   #lockCount = 0;
@@ -263,19 +226,17 @@ export class EtcdStore implements Store {
   #breaks = 0;
   readonly #awaitedRevisions = new Set<{ readonly revision: number; readonly resolve: () => void }>();
   readonly #unanswered = new Shares("unanswered commands", UNANSWERED_MAX);
-  /** See {@link #inLane}. */
-  readonly #lanes = new SendOrder();
-  #nextLane = 0;
   /** The names of the locks and waits of each account. */
   readonly #used: Shares;
   readonly #probe = batched(() => this.#isCurrent());
   readonly #writeBarrier = batched(() => {
     const write = { when: [], then: [put(this.#layout.barrier, "")], otherwise: [] };
-    return this.#sessions.transact(write, { account: "all reads" });
+    return this.#sessions.transact(write);
   });
-  readonly #promotions = new Shares("promotions", PROMOTIONS_MAX);
-  /** Names at which further waits could be granted after the present ones, by the account of the next. */
-  readonly #crowded = new Map<string, Set<string>>();
+  /** The number of promotions in flight. */
+  #promotions = 0;
+  /** Names with grantable waits that were skipped because {@link PROMOTIONS_MAX} was reached. */
+  readonly #unpromoted = new Set<string>();
   /** The clocks of hosts, by their names, with their values at monotonic zero of this daemon. */
   readonly #clocks = new Map<string, number>();
   /** When this daemon heard of waits and grants as they happened: then no other clock is needed. */
@@ -286,18 +247,9 @@ export class EtcdStore implements Store {
     this.#options = options;
     this.#used = new Shares("locksMax", options.limits.locksMax ?? Infinity);
     // Answers of etcd come outside of turns.
-    this.#deadlines = new FairHeap((due) => {
-      if (due instanceof LockRequest || due instanceof Conversion) return accountOf(due);
-      return ("what" in due ? due.asker : "lock" in due ? due.lock.session : due.session)?.account ?? "";
-    }, wake);
-    this.#dueQuota = new Quota(DUE_PER_LOOK, options.nextLook);
-    this.#taskTurns = new CallLimiter(options.nextLook, { most: Infinity, perLook: TASKS_PER_LOOK });
-    this.#breakTurns = new CallLimiter(options.nextLook, { most: Infinity, perLook: 1 });
-    this.#searchTurns = new CallLimiter(options.nextLook, { most: Infinity, perLook: 1 });
-    this.#scanQuota = new Quota(SCANNED_PER_LOOK, options.nextLook);
-    this.#restoreQuota = new Quota(RESTORED_PER_LOOK, options.nextLook);
+    this.#deadlines = new Heap(wake);
     this.#clocks.set(host.clock, host.zeroMs);
-    const work = this.#work = new BackgroundWork(times.restMs, onBroken);
+    const work = this.#work = new BackgroundWork(runningOf(options.clock), times.restMs, onBroken);
     const layout = this.#layout = new Layout(prefix);
     this.#transactions = new Transactions(layout);
     const mirror = this.#mirror = new Mirror(layout, run, (moment) => this.#monotonic(moment));
@@ -316,7 +268,6 @@ export class EtcdStore implements Store {
       following: (isFollowing, fault) => {
         if (isFollowing) {
           log.info("etcd.following", { revision: mirror.revision });
-          this.#sessions.listed();
           void work.run(this.#tellTime(true));
         } else {
           log.warn("etcd.lost", { error: fault?.message });
@@ -378,62 +329,6 @@ export class EtcdStore implements Store {
         this.#order.leave(sending);
       }
     });
-  }
-
-  /**
-   * Runs a transaction that compares the keys of some names, when few others of its account do so there;
-   * costly ones one at a time. etcd works on one after the other, and reads all keys of a name, also those
-   * that were deleted since its last compaction: so any of them may take long. `run` must wait for nothing
-   * but etcd. `request`: it waits no longer when that ends.
-   */
-  async #inLane<T>(lane: Sending, run: () => Promise<T>, request?: LocalRequest): Promise<T> {
-    const turn = this.#lanes.enter(lane);
-    if (turn) {
-      if (request) request.inLane = lane;
-      await turn;
-      if (request) request.inLane = undefined;
-    }
-    try {
-      return await run();
-    } finally {
-      this.#lanes.leave(lane);
-    }
-  }
-
-  /**
-   * Chooses a lane of an account at some names, a free one if there is one. The more names a transaction
-   * compares (`count`), the fewer lanes it may use.
-   */
-  #laneAt(
-    names: readonly string[],
-    { account }: EtcdSession,
-    { count = names.length, isCostly = false } = {},
-  ): Sending {
-    const [first, lanes] = [this.#nextLane++, Math.ceil(LANES / Math.max(1, count))];
-    for (let tried = 0;; tried++) {
-      const keys = names.map((name) => `${(first + tried) % lanes}\0${name}\0${account}`);
-      if (tried < lanes && !this.#lanes.isFree(keys)) continue;
-      return { names: isCostly ? [...keys, account] : keys, mode: "EX" };
-    }
-  }
-
-  /** Whether very many keys may be in the way of a request: etcd reads them all to refuse it. */
-  #meetsCrowd(wanted: Sending): boolean {
-    let keys = 0;
-    for (const name of wanted.names) {
-      const resource = this.#mirror.resources.get(name);
-      if (resource?.blocks(modeAt(wanted, name))) keys += resource.held.size + resource.waiting;
-    }
-    return keys >= CROWD_MIN;
-  }
-
-  /**
-   * Whether etcd may take long to refuse an acquire. A wait behind a crowd is alone at its names anyway; one
-   * with another number of slots is refused in every mode.
-   */
-  #isCostly(wanted: Acquire): boolean {
-    return (wanted.waitMs === 0 && this.#meetsCrowd(wanted)) ||
-      !!refuseSlots(this.#mirror.resources, wanted, () => wanted.slots !== undefined);
   }
 
   /** Returns the names of a request at which nothing is in its way, as far as the mirror knows. */
@@ -501,10 +396,7 @@ export class EtcdStore implements Store {
         const values = { waiting, granted: grantedValue(waiting, this.#moment) };
         return this.#transactions.acquire(guard, request, { taken, ...values, isTry, isRepeated, onlyWaits });
       };
-      const how = { fences: true, isNew, names: (isTry ? taken : names).length };
-      const decide = () => this.#sessions.decide(session, build, how);
-      const lane = this.#laneAt(names, session, { count: taken.length, isCostly: this.#isCostly(wanted) });
-      const outcome = await this.#inLane(lane, decide, request);
+      const outcome = await this.#sessions.decide(session, build, { fences: true, isNew });
       if (isUnsure) return session.epoch;
       if (!outcome || request.state === "ended") return undefined;
       const { succeeded, answers, revision } = outcome;
@@ -665,7 +557,7 @@ export class EtcdStore implements Store {
     if (waitCreated === 0) return undefined;
     const outcome = await this.#sessions.decide(session, (guard) => {
       return this.#transactions.withdraw(guard, request, waitCreated);
-    }, { names: request.names.length });
+    });
     if (!outcome || outcome.succeeded) return undefined;
     return outcome.answers.slice(1).flatMap(({ entries }) => entries)[0]?.created;
   }
@@ -813,8 +705,7 @@ export class EtcdStore implements Store {
 
   /**
    * Deletes the keys of a lock in its present mode, with its conversion, and grants waiting requests. A note
-   * says why, unless its holder releases it. It never waits for a lane: if none is free, it leaves the grants
-   * to {@link #promoteAt}.
+   * says why, unless its holder releases it.
    */
   async #deleteLock(lock: LocalRequest, note?: NoteValue): Promise<void> {
     const { openValue, place, conversion, session } = lock;
@@ -822,15 +713,6 @@ export class EtcdStore implements Store {
     for (let attempt = 0, isFull = false;; attempt++) {
       // The mirror may report a conversion meanwhile, which changes the mode.
       let { mode } = lock;
-      let lane: Sending | undefined;
-      const promotionsInLane = () => {
-        if (lane) this.#lanes.leave(lane);
-        const promotions = this.#promotionsAfter(lock);
-        lane = this.#laneAt([...new Set(promotions.flatMap(({ names }) => names))], session);
-        if (!this.#lanes.isFree(lane.names)) return [];
-        this.#lanes.join(lane);
-        return promotions;
-      };
       try {
         const outcome = await this.#sessions.decide(session, (guard) => {
           mode = lock.mode;
@@ -838,11 +720,11 @@ export class EtcdStore implements Store {
             // A full database refuses puts, but not the deletes that free a lock.
             ...isFull
               ? { promotions: [], block: undefined, note: undefined }
-              : { promotions: promotionsInLane(), block, note },
+              : { promotions: this.#promotionsAfter(lock), block, note },
             conversion,
             moment: this.#moment,
           });
-        }, { names: lock.places.length }).finally(() => lane && this.#lanes.leave(lane));
+        });
         const alone = outcome?.answers[1]?.branch;
         if (!outcome || outcome.succeeded || alone?.succeeded) return;
         const converted = alone?.answers[0]?.entries[0];
@@ -912,7 +794,7 @@ export class EtcdStore implements Store {
     const breakLocks = async () => {
       for (let attempt = 0; isWanted(); attempt++) {
         try {
-          const effect = await this.#break(command, { note, tried, isWanted, caller: reply.asker?.caller });
+          const effect = await this.#break(command, { note, tried, isWanted, caller: reply.asker });
           if (effect) return this.#give(reply, effect);
         } catch (error) {
           if (!(error instanceof EtcdFault)) throw error;
@@ -927,17 +809,14 @@ export class EtcdStore implements Store {
   /** Undefined: a lock has changed meanwhile, so the name has to be checked again. */
   async #break(command: Break, { note, tried, isWanted, caller }: {
     readonly note: NoteValue;
-    readonly caller: CallPriority | undefined;
+    readonly caller: EtcdSession | undefined;
     readonly tried: TriedBreaks;
     readonly isWanted: () => boolean;
   }): Promise<Effect | undefined> {
     const { session, request } = command;
     await this.#catchUp();
-    // Thousands of breaks may have waited for the same write, and their name may have thousands of holders.
-    const scan = () => Promise.resolve(isWanted() && toBreak(this.#mirror.resources, command));
-    const found = await this.#breakTurns.run(scan, caller);
-    if (!found) return undefined;
-    const { meant, other } = found;
+    if (!isWanted()) return undefined;
+    const { meant, other } = toBreak(this.#mirror.resources, command);
     for (const place of meant) {
       const { request: { session: { id }, places }, mode } = place;
       const { paths, slots } = place.request.wanted;
@@ -1012,10 +891,7 @@ export class EtcdStore implements Store {
       this.#deadlines.remove(reply);
       this.#settle(session, reply);
       this.#setDue(begun, reply.dueMs);
-      // A weaker mode is given without a comparison.
-      const names = covers(lock.mode, mode) ? [] : lock.names;
-      const lane = this.#laneAt(names, session, { isCostly: this.#meetsCrowd({ names, mode }) });
-      await this.#inLane(lane, () => this.#convert(begun), lock);
+      await this.#convert(begun);
       if (reply.isGiven) await this.#takeConversionBack(begun);
     }, { isOrdered: true, waitMs, isConvert: true, needsMode: true });
   }
@@ -1287,7 +1163,7 @@ export class EtcdStore implements Store {
       const { created } = lock.place;
       const outcome = await this.#sessions.decide(lock.session, (guard) => {
         return this.#transactions.rewrite(guard, lock, written());
-      }, { fences, names: lock.places.length });
+      }, { fences });
       // Its time may have ended before etcd answered.
       if (!outcome || outcome.succeeded) return outcome !== undefined && lock.state === "held";
       // A conversion that waited may have been done since: then the lock has other keys.
@@ -1365,8 +1241,7 @@ export class EtcdStore implements Store {
       ? { names: request.names, mode: "EX", paths: request.paths } as const
       : undefined;
     if (sending) this.#order.join(sending);
-    const inTurn = () => this.#taskTurns.run(work, request.session.caller);
-    const whole = request.pending.then(inTurn).finally(() => sending && this.#order.leave(sending));
+    const whole = request.pending.then(work).finally(() => sending && this.#order.leave(sending));
     return request.pending = this.#follow(request.session, whole);
   }
 
@@ -1428,7 +1303,6 @@ export class EtcdStore implements Store {
     this.#settle(session, request);
     // It counts for no limit from now on, so it must not stay behind others.
     if (request.sending) this.#order.leave(request.sending);
-    if (request.inLane) this.#lanes.leave(request.inLane);
     session.refused.delete(request);
     if (session.requests.delete(id)) {
       session.names -= wanted.names.length;
@@ -1464,7 +1338,7 @@ export class EtcdStore implements Store {
     const own = this.#layout.session(session.id);
     return this.#sessions.decide(session, ({ epoch }) => {
       return { when: [unchanged(own, epoch)], then: keys.map(remove), otherwise: [get(own)] };
-    }, { names: keys.length });
+    });
   }
 
   #deleteLater(session: EtcdSession, keys: readonly string[]): void {
@@ -1528,17 +1402,13 @@ export class EtcdStore implements Store {
     const session = await this.#sessions.takeOver(id, client);
     if (!session || "code" in session) return session;
     if (!await this.reached(session.epoch)) return this.#sessions.cannotResume();
-    while (this.#restoreQuota.renewed) await this.#restoreQuota.renewed;
     // A second resume may have been faster.
     if (this.#sessions.all.has(id)) return this.#sessions.cannotResume();
     const known = this.#mirror.sessions.get(id);
     if (!known) return undefined;
     // Another daemon has it by now, or it comes back here.
     if (known.epoch !== session.epoch) return this.#sessions.cannotResume();
-    for (const request of known.locks.requests.values()) {
-      this.#restore(session, request);
-      void this.#restoreQuota.use(request.places.length);
-    }
+    for (const request of known.locks.requests.values()) this.#restore(session, request);
     const stage = await this.#sessions.admit(session);
     if (stage !== "active") {
       return stage === "over" && !session.isSilent ? undefined : this.#sessions.cannotResume();
@@ -1622,9 +1492,6 @@ export class EtcdStore implements Store {
 
   /** Records a resume here, so that earlier ones at other daemons are refused. */
   resumed(id: SessionId, attempt: number, done: (fault: Fault | undefined) => void): void {
-    // Earlier answers may wait for the last connection until that is cut.
-    const session = this.#sessions.all.get(id);
-    if (session) session.reading = Promise.resolve();
     const record = async () => {
       done(await this.#sessions.resumed(id, attempt));
       this.#options.wake();
@@ -1848,18 +1715,16 @@ export class EtcdStore implements Store {
 
   /**
    * Answers a read from the mirror, as soon as that has all writes of this daemon and of the session's
-   * earlier commands. The reads of a session are answered one after the other, each in a turn of its client.
+   * earlier commands. The reads of a session are answered one after the other.
    */
   #read(asked: Command, what: string, describe: () => Effect): void {
     const reply = this.#owe(asked, what);
     const { asker } = reply;
     const isOver = () => reply.isGiven || asker?.isSilent || this.#work.isClosed;
-    const answer = async () => {
-      if (isOver()) return;
-      await this.#options.answer(asked.session, () => {
+    const answer = () =>
+      this.#work.compute(() => {
         if (!isOver()) this.#give(reply, describe());
       });
-    };
     // What was refused before etcd has accepted the session is not there: a full etcd takes no new sessions.
     const isUnknown = asker?.stage === "opening" &&
       [...asker.requests.values()].every(({ isAnswered }) => isAnswered);
@@ -1867,7 +1732,7 @@ export class EtcdStore implements Store {
     const read = async () => {
       await earlier;
       while (!isOver() && !await this.#probe());
-      // From now on it waits for its client only.
+      // The response no longer depends on etcd.
       this.#deadlines.remove(reply);
       if (!asker) return await answer();
       await (asker.reading = asker.reading.then(answer));
@@ -1885,7 +1750,7 @@ export class EtcdStore implements Store {
   async #isCurrent(): Promise<boolean> {
     try {
       const read = { when: [], then: [get(this.#layout.barrier)], otherwise: [] };
-      await this.#sessions.transact(read, { account: "all reads" });
+      await this.#sessions.transact(read);
       await this.reached(this.#sessions.writtenRevision);
       if (this.available) return true;
     } catch (error) {
@@ -2034,7 +1899,6 @@ export class EtcdStore implements Store {
         converts
           ? this.#transactions.withdrawConversion(guard, request, { key: converts.key, mode })
           : this.#transactions.withdraw(guard, request, created),
-        { session: id, account: "all overdue waits", names: request.names.length },
       );
     } catch (error) {
       if (!(error instanceof EtcdFault)) throw error;
@@ -2087,7 +1951,7 @@ export class EtcdStore implements Store {
     if (session.notes.length > most) this.#deleteLater(session, session.notes.splice(0, 1));
   }
 
-  /** Begins the long searches for deadlocks that a session needs, each in a turn of its own. */
+  /** Begins the long searches for deadlocks that a session needs, within the work budget. */
   #searchLater(id: SessionId): void {
     const session = this.#sessions.all.get(id);
     const next = () => {
@@ -2099,11 +1963,9 @@ export class EtcdStore implements Store {
       const waiter = next();
       const cycle = waiter && this.#mirror.search(waiter, (other) => this.#isOver(other));
       if (cycle) this.#breakCircle(waiter, cycle);
-      return Promise.resolve();
     };
     const search = async () => {
-      await this.#options.nextLook();
-      while (next()) await this.#searchTurns.run(searchNext, { session: id, account: session.account });
+      while (next()) await this.#work.compute(searchNext);
       this.#searching.delete(session);
     };
     this.#searching.add(session);
@@ -2125,23 +1987,7 @@ export class EtcdStore implements Store {
 
   /** Tells holders at this daemon that asked for it that others wait for their locks. */
   #tellHolders(waiter: Place, mode: Place["mode"]): void {
-    for (const holder of this.#untold.toTell(waiter, mode, this.#now)) this.#tellHolder(holder, waiter);
-  }
-
-  /**
-   * Tells about a hundred of a crowd of holders. Then it rests: waits at other daemons can ask for this
-   * without end, in no client's share of the time.
-   */
-  #tellMore(): void {
-    const startMs = this.#now;
-    const sessionOf = (id: SessionId) => this.#sessions.all.get(id) && this.#mirror.sessions.get(id)?.locks;
-    for (let count = 0; count < MANY_HOLDERS && !this.#untold.isEmpty;) {
-      const locks = this.#untold.take(sessionOf);
-      for (const pair of locksToYield(locks)) this.#tellHolder(...pair);
-      count += Math.max(1, locks.length);
-    }
-    // The daemon may have been stopped meanwhile.
-    this.#tellMs = startMs + Math.min((this.#now - startMs) / TELLING_SHARE, 1_000);
+    for (const holder of holdersToYield(waiter.resource, mode, waiter)) this.#tellHolder(holder, waiter);
   }
 
   tellOfWaiters(id: SessionId): void {
@@ -2184,7 +2030,6 @@ export class EtcdStore implements Store {
       if (!resource.queue?.size && resource.conversions.size === 0) continue;
       // Nothing changes for those who wait: its mode stays held, also beside one that converts.
       if (resource.countOf(mode) > 2 && !known.conversion) continue;
-      if (!this.#mayScan(resource)) continue;
       for (const waiter of grantable(resource, known)) {
         const promotion = found.has(waiter) || this.#isOver(waiter)
           ? undefined
@@ -2199,38 +2044,14 @@ export class EtcdStore implements Store {
     return [...found.values()];
   }
 
-  /** Returns whether there is time to look through the queue of a name now, and counts that. */
-  #mayScan(resource: Resource): boolean {
-    const waiting = resource.waiting + resource.conversions.size;
-    if (waiting <= SHORT_QUEUE_MAX) return true;
-    if (this.#scanQuota.renewed) return false;
-    void this.#scanQuota.use(waiting);
-    return true;
-  }
-
-  /** Does what {@link #promoteAt} had no time for. */
-  async #promoteUnscanned(): Promise<void> {
-    for (const name of this.#unscanned) {
-      while (this.#scanQuota.renewed) await this.#scanQuota.renewed;
-      this.#unscanned.delete(name);
-      this.#promoteAt(name);
-    }
-  }
-
   /** Grants waits of this daemon at a name that nothing blocks any more, and that no release can grant. */
   #promoteAt(name: string): void {
     const resource = this.#mirror.resources.get(name);
-    if (!resource || this.#unscanned.has(name)) return;
-    if (!this.#mayScan(resource)) {
-      if (this.#unscanned.add(name).size === 1) void this.#work.run(this.#promoteUnscanned());
-      return;
-    }
+    if (!resource) return;
     for (const waiter of grantable(resource)) {
       const session = this.#sessions.all.get(requestOf(waiter).session.id);
       if (session?.stage !== "active" || this.#isOver(waiter)) continue;
-      if (this.#promotions.refusal(session.account)) {
-        return void this.#crowded.getOrInsertComputed(session.account, () => new Set()).add(name);
-      }
+      if (this.#promotions >= PROMOTIONS_MAX) return void this.#unpromoted.add(name);
       let promotion = this.#mirror.promotionOf(waiter);
       const mark = promotion && `${promotion.key} ${promotion.created}`;
       if (mark === undefined || session.promoting.has(mark)) continue;
@@ -2238,7 +2059,7 @@ export class EtcdStore implements Store {
       const promote = async () => {
         for (let attempt = 0; promotion && session.stage === "active" && !this.#work.isClosed; attempt++) {
           const isDone = await this.#promote(promotion, session);
-          this.#promoteCrowded();
+          this.#promoteSkipped();
           if (isDone) break;
           // The change that blocked it will reach the mirror soon.
           await this.#work.rest(attempt);
@@ -2254,22 +2075,17 @@ export class EtcdStore implements Store {
     }
   }
 
-  /** Grants more waits of each account that has less than its share of the promotions. */
-  #promoteCrowded(): void {
-    for (const [account, names] of this.#crowded) {
-      if (this.#promotions.isFull) return;
-      for (const name of names) {
-        if (this.#promotions.refusal(account)) break;
-        names.delete(name);
-        this.#promoteAt(name);
-      }
-      if (names.size === 0) this.#crowded.delete(account);
+  #promoteSkipped(): void {
+    for (const name of this.#unpromoted) {
+      if (this.#promotions >= PROMOTIONS_MAX) return;
+      this.#unpromoted.delete(name);
+      this.#promoteAt(name);
     }
   }
 
   /** Tries to grant a wait; resolves to whether it is settled. */
   async #promote(promotion: Promotion, session: EtcdSession): Promise<boolean> {
-    this.#promotions.add(session.account, 1);
+    this.#promotions++;
     try {
       const build = (guard: Guard) => {
         const { converts, key } = promotion;
@@ -2278,9 +2094,7 @@ export class EtcdStore implements Store {
         const present = lock && { ...this.#present(lock), converts: { ...converts, modified: undefined } };
         return this.#transactions.promote(guard, { ...promotion, ...present }, this.#moment);
       };
-      const lane = this.#laneAt(promotion.names, session);
-      const names = promotion.value.names.length;
-      const outcome = await this.#inLane(lane, () => this.#sessions.decide(session, build, { names }));
+      const outcome = await this.#sessions.decide(session, build);
       // Until the mirror has the change, the wait is still the first one there.
       if (outcome?.succeeded) await this.reached(outcome.revision);
       return outcome?.succeeded ?? true;
@@ -2288,7 +2102,7 @@ export class EtcdStore implements Store {
       if (!(error instanceof EtcdFault)) throw error;
       return false;
     } finally {
-      this.#promotions.add(session.account, -1);
+      this.#promotions--;
     }
   }
 
@@ -2311,26 +2125,23 @@ export class EtcdStore implements Store {
   }
 
   get nextDueMs(): number {
-    const dueMs = Math.min(this.#sessions.nextDueMs, this.#untold.isEmpty ? Infinity : this.#tellMs);
-    if (this.#dueQuota.renewed) return dueMs;
     const silentMs = this.#undecided.size > 0 ? this.#silentMs : Infinity;
-    return Math.min(dueMs, this.#deadlines.nextMs(), silentMs);
+    return Math.min(this.#sessions.nextDueMs, this.#deadlines.nextMs(), silentMs);
   }
 
   tick(now: number): void {
     this.#sessions.tick(now);
-    if (now >= this.#tellMs && !this.#untold.isEmpty) this.#tellMore();
     if (now >= this.#silentMs) { for (const request of this.#undecided) this.#setDue(request, now); }
-    while (!this.#dueQuota.renewed) {
-      const due = this.#deadlines.takeDue(now);
-      if (!due) return;
-      void this.#dueQuota.use()?.then(this.#options.wake);
+    const clock = runningOf(this.#options.clock);
+    const endMs = clock.now() + WORK_BUDGET_MS;
+    for (let due = this.#deadlines.takeDue(now); due; due = this.#deadlines.takeDue(now)) {
       if (due instanceof LockRequest || due instanceof Conversion) {
         void this.#work.run(this.#deleteOverdue(due));
       } else if ("what" in due) this.#replyDue(due, now);
       else if ("lock" in due) this.#conversionDue(due, now);
       else if (due.state === "held") this.#lockDue(due, now);
       else this.#waitDue(due, now);
+      if (clock.now() >= endMs) return;
     }
   }
 
@@ -2347,7 +2158,7 @@ export class EtcdStore implements Store {
     const { asker, lock, isConvert, what, arrivedMs } = reply;
     const untilMs = Math.min(this.#silentMs, arrivedMs + TURN_MS_MAX);
     const mayWait = asker && lock !== undefined && !isConvert && now < untilMs;
-    if (!mayWait || !this.#sessions.isQueued(asker)) {
+    if (!mayWait || asker.queuedCalls === 0) {
       return this.#give(reply, unavailable(reply, what, this.#sessions.refusal));
     }
     reply.dueMs = now + TRY_ANSWER_MS;

@@ -18,7 +18,7 @@ import { type ClusterOptions, GrpcCalls, type TlsTexts } from "./grpc_calls.ts";
 
 /** What the store needs besides the configuration. */
 export interface EtcdOpenOptions
-  extends Pick<EtcdStoreOptions, "clock" | "log" | "daemon" | "wake" | "answer" | "nextLook" | "onBroken"> {
+  extends Pick<EtcdStoreOptions, "clock" | "log" | "daemon" | "wake" | "onBroken"> {
   readonly libc: Libc;
   readonly limits: Limits;
   readonly effects: EtcdStoreOptions["emit"];
@@ -38,7 +38,7 @@ const EXAMINATION_INTERVAL_MS = 3_600_000;
  */
 export function openEtcdStore(
   config: Config,
-  { libc, limits, clock, log, daemon, effects: emit, wake, answer, nextLook, onBroken }: EtcdOpenOptions,
+  { libc, limits, clock, log, daemon, effects: emit, wake, onBroken }: EtcdOpenOptions,
   resources: DisposableStack,
 ): EtcdStore {
   const { etcdLeaseMs: leaseMs, etcdCallMs: callMs } = limits;
@@ -64,7 +64,7 @@ export function openEtcdStore(
   const boot = readKernelText(libc, "/proc/sys/kernel/random/boot_id")?.trim();
   const host = { clock: boot ?? run, zeroMs: zeroMsOf(clock, () => libc.monotonicMs()) };
   const times = { leaseMs, callMs, restMs: REST_MS };
-  const events = { emit, wake, answer, nextLook, onBroken };
+  const events = { emit, wake, onBroken };
   // An outage of etcd concerns all sessions at once.
   const counted = throttledLog(
     log,

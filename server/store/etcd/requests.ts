@@ -63,8 +63,6 @@ export class LocalRequest implements Timed {
   openValue: string | undefined = undefined;
   /** Its place in the {@link SendOrder}, while it waits there. */
   sending: Sending | undefined = undefined;
-  /** The same, while it waits for other transactions of its account. */
-  inLane: Sending | undefined = undefined;
   /** Whether this daemon has sent it. */
   wasSent = false;
   /** Whether the client was told the result of the acquire. */
@@ -354,11 +352,6 @@ export class SendOrder {
     return new Promise((resolve) => {
       for (const { waiting } of lines) waiting.set(this.#count, () => --left === 0 && resolve());
     });
-  }
-
-  /** Whether no transaction is sent or waits at any of these names. */
-  isFree(names: readonly string[]): boolean {
-    return !names.some((name) => this.#queues.has(name));
   }
 
   /** Adds a transaction that does not wait itself, but for which later acquires have to wait. */

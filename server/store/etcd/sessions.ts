@@ -26,7 +26,7 @@ import type { Clock } from "../../runtime/clock.ts";
 import { Heap, type Timed } from "../../runtime/deadlines.ts";
 import type { SessionId } from "../../lock/commands.ts";
 import { overtaken, type SessionTerms } from "../store.ts";
-import { type BackgroundWork, batched, CallLimiter, type CallPriority } from "./background.ts";
+import { type BackgroundWork, batched, CallLimiter, CALLS_MAX, SESSION_CALLS_MAX } from "./background.ts";
 import {
   type EtcdCalls,
   EtcdFault,
@@ -50,13 +50,6 @@ export const ANSWER_MS = 5_000;
 const MARGIN = 0.05;
 /** Upper limit of the random ids of leases: the greatest safe integer of JavaScript. */
 const LEASE_ID_MAX = Number.MAX_SAFE_INTEGER;
-/**
- * Leases with this many names are revoked one at a time: etcd answers nothing else meanwhile, and of smaller
- * ones it may get a hundred at once.
- */
-const LARGE_NAMES_MIN = 32;
-/** Calls under way until the first list of all keys is read: resumes wait for it, and a flood delays it. */
-const STARTING_CALLS_MAX = 4;
 
 /** See the diagram above. */
 export type SessionStage = "local" | "opening" | "active" | "suspended" | "over";
@@ -123,6 +116,11 @@ export class EtcdSession {
   readonly promoting = new Set<string>();
   /** Counts its conversions within an epoch. */
   conversions = 0;
+  /** Acquires have their own limit, so that the session's renewals and releases do not wait behind them. */
+  readonly acquireCalls = new CallLimiter(SESSION_CALLS_MAX);
+  readonly otherCalls = new CallLimiter(SESSION_CALLS_MAX);
+  /** How many of those other calls have not been sent yet. */
+  queuedCalls = 0;
 
   constructor(
     readonly id: SessionId,
@@ -133,11 +131,6 @@ export class EtcdSession {
   /** What its use of shared resources counts for. */
   get account(): string {
     return this.terms.account ?? this.id;
-  }
-
-  /** For whom calls are made. */
-  get caller(): CallPriority {
-    return { session: this.id, account: this.account };
   }
 
   /** Returns until when its lease is reliable, if that was alive at `sentMs`. */
@@ -212,9 +205,7 @@ export class EtcdSessions {
   readonly #layout: Layout;
   readonly #work: BackgroundWork;
   readonly #listener: SessionsListener;
-  readonly #limiter: CallLimiter;
-  /** For the ends of the leases of large sessions. */
-  readonly #oneAtATime: CallLimiter;
+  readonly #limiter = new CallLimiter(CALLS_MAX);
   readonly #leases: LeaseRenewal;
   /** Those that have ended here, and not yet in etcd. */
   readonly #ending = new Set<SessionId>();
@@ -236,9 +227,7 @@ export class EtcdSessions {
     this.#layout = layout;
     this.#work = work;
     this.#listener = listener;
-    const { calls, clock, times, wake, nextLook } = options;
-    this.#limiter = new CallLimiter(nextLook, { most: STARTING_CALLS_MAX });
-    this.#oneAtATime = new CallLimiter(nextLook, { most: 1 });
+    const { calls, clock, times, wake } = options;
     this.#leases = new LeaseRenewal({
       calls,
       clock,
@@ -298,7 +287,7 @@ export class EtcdSessions {
           sentMs = clock.now();
           return session.stage === "opening" && await calls.grantLease(session.lease, ttlS);
         };
-        const was = await this.#limiter.run(grant, { ...session.caller, isNew: true, endsWithSession: true });
+        const was = await this.#limiter.run(grant, { isNew: true });
         if (!was && attempt === 0) session.lease = 0;
         if (!was) return;
         if (!this.denied) this.answeredMs = clock.now();
@@ -306,7 +295,7 @@ export class EtcdSessions {
           when: [unchanged(key, 0)],
           then: [put(key, this.#textOf(session), session.lease)],
           otherwise: [get(key)],
-        }, session.caller);
+        });
         this.#trying = undefined;
         session.epoch = outcome.succeeded ? outcome.revision : outcome.answers[0]?.entries[0]?.modified ?? 0;
         // It may have ended meanwhile: #end waits for this.
@@ -314,7 +303,7 @@ export class EtcdSessions {
         // A lease that an unanswered attempt created has been running since then.
         const aliveMs = was === "made" ? sentMs : firstMs;
         this.#byLease.set(session.lease, session);
-        this.#leases.add(session.lease, aliveMs, { leaseMs, account: session.account });
+        this.#leases.add(session.lease, aliveMs, { leaseMs });
         return this.#renewed(session.lease, aliveMs);
       } catch (error) {
         if (!(error instanceof EtcdFault)) throw error;
@@ -353,8 +342,6 @@ export class EtcdSessions {
   async #end(session: EtcdSession, keys: readonly string[]): Promise<Fault | undefined> {
     const { calls, clock, run } = this.#options;
     const key = this.#layout.session(session.id);
-    const isLarge = session.names >= LARGE_NAMES_MIN;
-    const revoke = () => this.#limiter.run(() => calls.revokeLease(session.lease), session.caller);
     // If a lease is being created, it will exist in a moment.
     await session.opened;
     if (session.lease === 0) return undefined;
@@ -365,10 +352,10 @@ export class EtcdSessions {
           when: [unchanged(key, session.epoch)],
           then: [remove(key), ...keys.map(remove)],
           otherwise: [get(key)],
-        }, session.caller);
+        });
         const entry = outcome.answers[0]?.entries[0];
         if (!entry) {
-          await (isLarge ? this.#oneAtATime.run(revoke, session.caller) : revoke());
+          await this.#limiter.run(() => calls.revokeLease(session.lease));
           return undefined;
         }
         // It must not be ended here.
@@ -409,7 +396,6 @@ export class EtcdSessions {
     this.all.delete(session.id);
     this.#byLease.delete(session.lease);
     this.#leases.remove(session.lease);
-    this.#limiter.dismiss(session.caller);
   }
 
   /**
@@ -419,12 +405,12 @@ export class EtcdSessions {
    * attempt or, if a full database refuses that, before the next such transaction. Resolves to undefined when
    * it was given up, or the session has ended. Throws an {@link EtcdFault} only when the database is full or
    * the transaction invalid; an ambiguous one after an attempt that may have been carried out. With
-   * `needsRoom` it then waits for room instead. `isNew` and `names` are those of {@link CallPriority}.
+   * `needsRoom` it then waits for room instead. For `isNew`, see {@link CallLimiter}.
    */
   async decide(
     session: EtcdSession,
     build: (guard: Guard, isRepeated: boolean) => Transaction | undefined,
-    { fences = false, isNew = false, needsRoom = false, names = 1 } = {},
+    { fences = false, isNew = false, needsRoom = false } = {},
   ): Promise<Outcome | undefined> {
     let isRepeated = false;
     let sentEpoch = 0;
@@ -442,8 +428,7 @@ export class EtcdSessions {
           await this.#fence(session, { above: session.doubtfulEpoch });
           continue;
         }
-        const priority = { ...session.caller, isNew: isNew && !isRepeated, endsWithSession: true, names };
-        const outcome = await this.#limiter.run(send, priority);
+        const outcome = await this.#callFor(session, send, { isNew: isNew && !isRepeated });
         if (!outcome || outcome.succeeded || this.#isCurrent(session, sentEpoch, outcome)) return outcome;
       } catch (error) {
         if (!(error instanceof EtcdFault)) throw error;
@@ -490,19 +475,30 @@ export class EtcdSessions {
     if (outcome?.succeeded && !isFull) session.epoch = Math.max(session.epoch, outcome.revision);
   }
 
-  /** Carries out a transaction once, in the turn of `caller`, and records the revision of its writes. */
-  transact(transaction: Transaction, caller?: CallPriority): Promise<Outcome> {
-    return this.#limiter.run(() => this.#send(transaction), caller);
+  /** Carries out a transaction once, and records the revision of its writes. */
+  transact(transaction: Transaction): Promise<Outcome> {
+    return this.#limiter.run(() => this.#send(transaction));
   }
 
-  /** The same for a command of a session; resolves to undefined if it is no longer wanted in its turn. */
+  /** Sends a transaction for a session's command, unless it is no longer wanted when a slot is free. */
   transactIf(
     isWanted: () => boolean,
     transaction: Transaction,
-    caller?: CallPriority,
+    session?: EtcdSession,
   ): Promise<Outcome | undefined> {
     const send = async () => isWanted() ? await this.#send(transaction) : undefined;
-    return this.#limiter.run(send, { ...caller, endsWithSession: true });
+    return session ? this.#callFor(session, send) : this.#limiter.run(send);
+  }
+
+  /** Makes a call within the session's limit and the shared one. Drops it if the session is over by then. */
+  #callFor<T>(session: EtcdSession, call: () => Promise<T>, { isNew = false } = {}): Promise<T | undefined> {
+    if (!isNew) session.queuedCalls++;
+    const start = (): Promise<T | undefined> => {
+      if (!isNew) session.queuedCalls--;
+      return session.isSilent ? Promise.resolve(undefined) : call();
+    };
+    const own = isNew ? session.acquireCalls : session.otherCalls;
+    return own.run(() => session.isSilent ? start() : this.#limiter.run(start, { isNew }));
   }
 
   async #send(transaction: Transaction): Promise<Outcome> {
@@ -548,16 +544,6 @@ export class EtcdSessions {
         await this.#work.pause(DENIED_RETRY_MS);
       }
     }
-  }
-
-  /** Handles the news that the mirror has all keys. */
-  listed(): void {
-    this.#limiter.widen();
-  }
-
-  /** Whether calls of a session wait for their turn. */
-  isQueued({ caller }: EtcdSession): boolean {
-    return this.#limiter.isQueued(caller);
   }
 
   /**
@@ -614,7 +600,7 @@ export class EtcdSessions {
           when: [unchanged(key, session.epoch)],
           then: [put(key, this.#textOf(session), session.lease)],
           otherwise: [get(key)],
-        }, session.caller);
+        });
         const entry = outcome.answers[0]?.entries[0];
         if (!outcome.succeeded && !entry) return undefined;
         const { run, daemon } = parseSession(entry?.value) ?? {};
@@ -642,11 +628,10 @@ export class EtcdSessions {
     const { calls, clock, run } = this.#options;
     const key = this.#layout.session(id);
     const endsMs = clock.now() + ANSWER_MS;
-    const caller = { session: id, account: client.account };
     const read = () => calls.list({ key, end: `${key}\0`, limit: 1 });
     for (let attempt = 0; clock.now() < endsMs && !this.#work.isClosed; attempt++) {
       try {
-        const [found] = (await this.#limiter.run(read, caller)).entries;
+        const [found] = (await this.#limiter.run(read)).entries;
         const value = parseSession(found?.value);
         const isProven = client.isProven(value?.digest ?? "", value?.subject ?? "");
         if (!found || value?.digest === undefined || !isProven || !client.isWanted()) return undefined;
@@ -662,7 +647,7 @@ export class EtcdSessions {
           when: [unchanged(key, found.modified)],
           then: [put(key, this.#textOf(session), found.lease)],
           otherwise: [],
-        }, caller);
+        });
         // The key was put by another daemon meanwhile, or by a lost attempt: check it again.
         if (!outcome.succeeded) continue;
         session.epoch = outcome.revision;
@@ -692,7 +677,7 @@ export class EtcdSessions {
     const { promise, resolve } = Promise.withResolvers<void>();
     session.opened = promise;
     session.proven = resolve;
-    this.#leases.add(session.lease, now - leaseMs, { leaseMs, account: session.account });
+    this.#leases.add(session.lease, now - leaseMs, { leaseMs });
     this.#leases.tick(now);
     await Promise.race([promise, this.#work.pause(ANSWER_MS)]);
     const { stage } = session;
@@ -802,14 +787,11 @@ const TRIES = 3;
 const RETRY_MS = 200;
 /** Number of answered questions that are kept before they are removed. */
 const ANSWERED_MAX = 1_000;
-/** Unanswered renewals of one account. etcd answers in order, so those of all others wait behind them. */
-export const ASKED_MAX = 500;
 /** A stream that gives this many answers within the time for a call is busy, and does not hang. */
 const PROGRESS_ANSWERS = 100;
 
 interface Renewal extends Timed {
   readonly lease: number;
-  readonly account: string;
   readonly intervalMs: number;
   /** Whether a renewal was requested and not answered. */
   isAsked: boolean;
@@ -841,8 +823,6 @@ export class LeaseRenewal {
    */
   #questions: { readonly renewal: Renewal; readonly sentMs: number }[] = [];
   #answered = 0;
-  /** For each account with unanswered renewals: their number, and the due ones that wait for room. */
-  readonly #accounts = new Map<string, { asked: number; readonly waiting: Set<Renewal> }>();
   /** The number of all answers, and when it last became a multiple of {@link PROGRESS_ANSWERS}. */
   readonly #progress = { answers: 0, atMs: -Infinity };
 
@@ -857,10 +837,10 @@ export class LeaseRenewal {
   }
 
   /** Renews a lease from now on, within each `leaseMs`; it was alive at `sinceMs`. */
-  add(lease: number, sinceMs: number, { leaseMs, account }: { leaseMs: number; account: string }): void {
+  add(lease: number, sinceMs: number, { leaseMs }: { leaseMs: number }): void {
     const intervalMs = leaseMs / TRIES;
     const dueMs = sinceMs + intervalMs;
-    const renewal = { lease, account, intervalMs, isAsked: false, dueMs, heapIndex: -1 };
+    const renewal = { lease, intervalMs, isAsked: false, dueMs, heapIndex: -1 };
     this.#renewals.set(lease, renewal);
     this.#due.add(renewal);
   }
@@ -871,7 +851,6 @@ export class LeaseRenewal {
     if (!renewal) return;
     this.#due.remove(renewal);
     this.#renewals.delete(lease);
-    this.#accounts.get(renewal.account)?.waiting.delete(renewal);
     if (this.#renewals.size === 0) this.close();
   }
 
@@ -895,25 +874,12 @@ export class LeaseRenewal {
     this.#forgetStream();
   }
 
-  /** Sends a renewal, or lets it wait for an answer to its account. */
   #ask(renewal: Renewal, now: number): void {
-    const own = this.#accounts.getOrInsertComputed(renewal.account, () => ({ asked: 0, waiting: new Set() }));
     renewal.isAsked = true;
     this.#schedule(renewal, now + renewal.intervalMs);
-    if (own.asked >= ASKED_MAX) return void own.waiting.add(renewal);
-    own.asked++;
     this.#stream ??= this.#open();
     this.#questions.push({ renewal, sentMs: now });
     this.#stream.ask(renewal.lease);
-  }
-
-  /** Gives the room of an answered renewal to the next one of its account. */
-  #askNext(account: string, now: number): void {
-    const own = this.#accounts.get(account)!;
-    const [next] = own.waiting;
-    own.asked--;
-    if (next && own.waiting.delete(next)) this.#ask(next, now);
-    else if (own.asked === 0) this.#accounts.delete(account);
   }
 
   #open(): KeepAlives {
@@ -937,7 +903,6 @@ export class LeaseRenewal {
     const now = this.#options.clock.now();
     if (question?.renewal.lease !== lease) return this.#startOver(now, "hangs");
     if (++this.#progress.answers % PROGRESS_ANSWERS === 0) this.#progress.atMs = now;
-    this.#askNext(question.renewal.account, now);
     const renewal = this.#renewals.get(lease);
     if (!renewal) return;
     renewal.isAsked = false;
@@ -961,7 +926,6 @@ export class LeaseRenewal {
   #forgetStream(): void {
     this.#stream = undefined;
     this.#questions = [];
-    this.#accounts.clear();
     this.#answered = 0;
   }
 

@@ -13,9 +13,10 @@ import type { Party, ValueBlock } from "../../../../client/protocol/messages.ts"
 import type { Mode } from "../../../../client/protocol/modes.ts";
 import { assert } from "../../../runtime/assert.ts";
 import type { Clock } from "../../../runtime/clock.ts";
+import { addTo, removeFrom } from "../../../lock/request.ts";
 import type { LeftNames } from "../../store.ts";
 import type { Breaking } from "../grace_marks.ts";
-import type { Asker, Entry, TakenSession, Weights } from "../journal.ts";
+import type { Entry, TakenSession, Weights } from "../journal.ts";
 import { fnv1a } from "../record.ts";
 
 /** One operation for a worker. */
@@ -252,8 +253,10 @@ export type Answered = (answer: Answer, now: number) => void;
 
 /** Operations of clients wait here while a worker has so many. It stays busy, and soon gets to the next. */
 const SENT_MAX = 4;
-/** With so many operations of an account waiting for a lane, its sessions wait for their own. */
-const QUEUED_MAX = 8_192;
+/** A session is paused when this many of its requests are queued for one lane. */
+const QUEUED_MAX = 32;
+/** The limit for a silent lane. It is higher so that heartbeats and cancels get through during an outage. */
+const STALLED_QUEUED_MAX = 8_192;
 
 /** What is still sent at the end. The other operations would only delay the unlocking. */
 const BEFORE_CLOSE: ReadonlySet<Operation["op"]> = new Set([
@@ -264,89 +267,74 @@ const BEFORE_CLOSE: ReadonlySet<Operation["op"]> = new Set([
   "calm",
 ]);
 
+/** How an operation waits for a busy lane. */
+export interface Queueing {
+  /** The session whose backlog the operation counts towards. Absent for retries and housekeeping. */
+  readonly session?: string | undefined;
+  /** Whether it overtakes ordinary operations on other names. */
+  readonly isUrgent?: boolean;
+  /** Returns false when the result is no longer needed. */
+  readonly isWanted?: () => boolean;
+}
+
 /** An operation that waits for its lane. */
-interface Queued {
+interface Queued extends Queueing {
   readonly operation: Operation;
   readonly answered: Answered;
-  readonly asker: Asker;
-  /** The name with whose other operations it keeps its order. */
+  /** Operations with the same name are never reordered. */
   readonly name: string | undefined;
-  isSent: boolean;
 }
 
-/** The operations of a session in a queue, and what waits until they are sent. */
-interface SessionQueue {
-  readonly queued: Queued[];
-  backlog?: PromiseWithResolvers<void>;
-}
-
-/** The queues of each account, and how many operations they have, in the order of their turns. */
-type Accounts = Map<string, { count: number; readonly sessions: Map<string, SessionQueue> }>;
-
-/**
- * Round robin between accounts, and in each between its sessions [P-86]. The operations on a name keep their
- * order: one whose turn it is gives that to the earlier ones.
- */
-class FairQueue {
-  readonly #ordinary: Accounts = new Map();
-  readonly #urgent: Accounts = new Map();
-  #turns = 0;
-  readonly #names = new Map<string, Queued[]>();
+/** The operations that wait for one lane: first in, first out, with urgent operations ahead of the rest. */
+class LaneQueue {
+  readonly #urgent: Queued[] = [];
+  readonly #ordinary: Queued[] = [];
+  readonly #byName = new Map<string, Set<Queued>>();
+  readonly #bySession = new Map<string, Set<Queued>>();
+  readonly #paused = new Map<string, PromiseWithResolvers<void>>();
 
   get isEmpty(): boolean {
-    return this.#ordinary.size + this.#urgent.size === 0;
+    return this.#ordinary.length + this.#urgent.length === 0;
   }
 
   add(queued: Queued): void {
-    const account = (queued.asker.isUrgent ? this.#urgent : this.#ordinary).getOrInsertComputed(
-      queued.asker.account,
-      () => ({ count: 0, sessions: new Map() }),
-    );
-    account.count++;
-    account.sessions.getOrInsert(queued.asker.id, { queued: [] }).queued.push(queued);
-    if (queued.name !== undefined) this.#names.getOrInsert(queued.name, []).push(queued);
+    const { isUrgent, name, session } = queued;
+    if (isUrgent && (name === undefined || !this.#byName.has(name))) return void this.#urgent.push(queued);
+    this.#ordinary.push(queued);
+    addTo(this.#byName, name, queued);
+    addTo(this.#bySession, session, queued);
   }
 
-  /** Removes the operation that is to be sent next. */
   take(): Queued | undefined {
-    const urgent = this.#turns++ % 2 === 0 ? this.#takeFrom(this.#urgent) : undefined;
-    return urgent ?? this.#takeFrom(this.#ordinary) ?? this.#takeFrom(this.#urgent);
+    const next = this.#urgent.shift() ?? this.#ordinary.shift();
+    if (!next) return undefined;
+    removeFrom(this.#byName, next.name, next);
+    removeFrom(this.#bySession, next.session, next);
+    return next;
   }
 
-  #takeFrom(accounts: Accounts): Queued | undefined {
-    for (const [key, account] of accounts) {
-      const [id, session] = account.sessions.entries().next().value as [string, SessionQueue];
-      const first = session.queued[0] as Queued;
-      const next = first.isSent ? undefined : this.#takeEarliest(first);
-      if (next) next.isSent = true;
-      for (; session.queued[0]?.isSent; account.count--) session.queued.shift();
-      account.sessions.delete(id);
-      accounts.delete(key);
-      if (session.queued.length > 0) account.sessions.set(id, session);
-      else session.backlog?.resolve();
-      if (account.count > 0) accounts.set(key, account);
-      if (next) return next;
+  /** Pauses a session that has at least `limit` queued operations, until {@link resumeBelow}. */
+  backlogOf(session: string, limit: number): Promise<void> | undefined {
+    if ((this.#bySession.get(session)?.size ?? 0) < limit) return undefined;
+    return this.#paused.getOrInsertComputed(session, () => Promise.withResolvers<void>()).promise;
+  }
+
+  resumeBelow(limit: number): void {
+    for (const [session, { resolve }] of this.#paused) {
+      if (this.backlogOf(session, limit)) continue;
+      this.#paused.delete(session);
+      resolve();
     }
-    return undefined;
   }
+}
 
-  #takeEarliest(queued: Queued): Queued | undefined {
-    if (queued.name === undefined) return queued;
-    const ofName = this.#names.get(queued.name);
-    if (ofName?.length === 1) this.#names.delete(queued.name);
-    return ofName?.shift();
-  }
-
-  backlogOf(asker: Asker): Promise<void> | undefined {
-    const account = this.#ordinary.get(asker.account);
-    const session = account && account.count >= QUEUED_MAX ? account.sessions.get(asker.id) : undefined;
-    return session && (session.backlog ??= Promise.withResolvers<void>()).promise;
-  }
+function backlogLimit({ lastMs }: Lane, now: number): number {
+  return now - lastMs >= SILENT_MS ? STALLED_QUEUED_MAX : QUEUED_MAX;
 }
 
 interface Lane {
   readonly index: number;
-  readonly queue: FairQueue;
+  readonly queue: LaneQueue;
   /** Number of unanswered operations. */
   open: number;
   /** When it last answered or, if it was idle, when it got its next operation: monotonic milliseconds. */
@@ -381,7 +369,7 @@ export class Lanes {
     const { courier, wake } = options;
     this.#lanes = Array.from(
       { length: courier.lanes + 1 },
-      (_, index) => ({ index, queue: new FairQueue(), open: 0, lastMs: 0, used: false }),
+      (_, index) => ({ index, queue: new LaneQueue(), open: 0, lastMs: 0, used: false }),
     );
     courier.onReply = (_lane, reply) => {
       this.#inbox.push(reply);
@@ -419,20 +407,23 @@ export class Lanes {
   }
 
   /** See `Store.backlogOf`. */
-  backlogOf(asker: Asker): Promise<void> | undefined {
-    return this.#lanes.values().map(({ queue }) => queue.backlogOf(asker)).find(Boolean);
+  backlogOf(session: string): Promise<void> | undefined {
+    const now = this.#options.clock.now();
+    return this.#lanes.values().map((lane) => lane.queue.backlogOf(session, backlogLimit(lane, now))).find(
+      Boolean,
+    );
   }
 
   /**
-   * Sends an operation: in the turn of `asker`, or at once. `answered` is called from {@link deliver}, once,
-   * if the server ever answers; with `done` if it was not wanted any more in that turn.
+   * Sends an operation; without `queueing` it bypasses the queue. `answered` is called from {@link deliver},
+   * once, if the server ever responds; with `done` if the operation was dropped as no longer wanted.
    */
-  send(index: number, operation: Operation, answered: Answered = () => {}, asker?: Asker): void {
+  send(index: number, operation: Operation, answered: Answered = () => {}, queueing?: Queueing): void {
     const lane = this.#lanes[index];
     assert(lane, "a lane is one of those that there are");
-    if (asker && (lane.open >= SENT_MAX || !lane.queue.isEmpty)) {
+    if (queueing && (lane.open >= SENT_MAX || !lane.queue.isEmpty)) {
       const name = "name" in operation && operation.op !== "look" ? operation.name : undefined;
-      return lane.queue.add({ operation, answered, asker, name, isSent: false });
+      return lane.queue.add({ ...queueing, operation, answered, name });
     }
     const now = this.#options.clock.now();
     if (lane.open++ === 0) lane.lastMs = now;
@@ -461,13 +452,15 @@ export class Lanes {
 
   #sendQueued(lane: Lane, now: number): void {
     for (let next; lane.open < SENT_MAX && (next = lane.queue.take());) {
-      if (next.asker.isWanted?.() === false) next.answered({ type: "done" }, now);
+      if (next.isWanted?.() === false) next.answered({ type: "done" }, now);
       else this.send(lane.index, next.operation, next.answered);
     }
+    lane.queue.resumeBelow(QUEUED_MAX);
   }
 
   /** Checks all lanes, and returns whether the server has just gone down. */
   check(now: number): boolean {
+    for (const lane of this.#lanes) lane.queue.resumeBelow(backlogLimit(lane, now));
     if (this.#isDown || this.#sent.size === 0) return false;
     return this.#isDown = now - this.#lastMs >= this.#options.downMs;
   }
@@ -485,7 +478,7 @@ export class Lanes {
     this.#lanes.forEach(({ used, queue }, index) => {
       if (!used) return;
       for (let next = queue.take(); next; next = queue.take()) {
-        if (BEFORE_CLOSE.has(next.operation.op) && next.asker.isWanted?.() !== false) {
+        if (BEFORE_CLOSE.has(next.operation.op) && next.isWanted?.() !== false) {
           this.send(index, next.operation);
         }
       }

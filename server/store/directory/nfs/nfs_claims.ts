@@ -48,7 +48,7 @@ import {
 import type { LeftNames } from "../../store.ts";
 import type { Asker, Entry, SavedSession, SessionJournals, TakenSession, Weights } from "../journal.ts";
 import { type Belief, silenceMsMax } from "./belief.ts";
-import { type Answer, type Answered, type Courier, Lanes, type Operation } from "./calls.ts";
+import { type Answer, type Answered, type Courier, Lanes, type Operation, type Queueing } from "./calls.ts";
 
 /** Interval in which a waiting daemon asks who holds the name elsewhere, in milliseconds. */
 const TELL_INTERVAL_MS = 500;
@@ -73,7 +73,6 @@ const TROUBLE_MS = 60_000;
 /** The lane that writes the roster and the journal. */
 const COMMON_LANE = 0;
 
-const NOBODY: Asker = { id: "", account: "" };
 const UNANSWERED: Fault = {
   code: "STORE_UNAVAILABLE",
   message: "Cannot lock: the file server does not answer",
@@ -157,7 +156,7 @@ export class NfsClaims implements Arbiter {
       // Its waiter asks for another name now, and comes back: the wait note stays, for the turns.
       if (claim.attempts?.size && claim.admissions === 0) this.#retrySoon(claim, now);
       this.#calmIfDone(claim);
-    }, ({ name }) => host.waiterOf(name));
+    });
     this.#lanes = new Lanes({ ...options, downMs: options.belief.believedMs });
     this.journals = new RemoteJournals(this.#lanes, (done) => {
       return this.#ask<LeftNames>(options.clock.now(), done, new Map());
@@ -210,7 +209,6 @@ export class NfsClaims implements Arbiter {
     // A stronger claim is kept until it is weakened explicitly.
     if (!covers(claim.wanted, union)) claim.wanted = union;
     claim.admissions++;
-    claim.asker = session;
     const tells = !claim.awaiting || now - claim.toldMs >= TELL_INTERVAL_MS;
     if (tells) claim.toldMs = now;
     const asked: Asked = { candidate, claim, epoch: claim.epoch };
@@ -241,14 +239,16 @@ export class NfsClaims implements Arbiter {
     this.#send(claim, { op: "admit", ...operation }, (answer) => {
       const isGranted = this.#asked.has(asked) && typeof this.#judge(asked, answer) === "number";
       // Now, and only now: while the journal is written the claim may be lost, or get a newer value.
-      if (isGranted && answer.type === "granted") this.#believe(claim, answer, session);
+      if (isGranted && answer.type === "granted") this.#believe(claim, answer, session.account);
       const isLast = !(candidate instanceof Place) ||
         (!candidate.orphan && request.places.every((place) => place === candidate || !place.asked));
       if (isGranted && isLast) this.#host.beforeTelling(request, () => finish(answer));
       else finish(answer);
     }, {
-      id: session.id,
-      account: session.account,
+      // Retries do not count: a session with many waits would never be read again.
+      session: (candidate instanceof Place ? candidate.request : candidate).hasWaited
+        ? undefined
+        : session.id,
       isWanted: () => !(candidate instanceof Place && candidate.orphan),
     });
     return "later";
@@ -291,8 +291,8 @@ export class NfsClaims implements Arbiter {
     return candidate.isTry ? UNANSWERED : "outside";
   }
 
-  #believe(claim: RemoteClaim, answer: Extract<Answer, { type: "granted" }>, holder: Asker): void {
-    if (!claim.given) claim.account = holder.account;
+  #believe(claim: RemoteClaim, answer: Extract<Answer, { type: "granted" }>, account: string): void {
+    if (!claim.given) claim.account = account;
     claim.provenMs = Math.max(claim.provenMs, answer.provenMs);
     claim.descriptor = answer.descriptor;
     // NL claims nothing, and a request may have been given up while the worker was busy.
@@ -317,7 +317,6 @@ export class NfsClaims implements Arbiter {
       saved.graceMs / 2,
     );
     const untilMs = this.#options.clock.now() + patienceMs;
-    const asker = { id, account: saved.account ?? "" };
     let open = 1;
     const finish = () => {
       if (--open > 0) return;
@@ -337,7 +336,6 @@ export class NfsClaims implements Arbiter {
         const claim = this.#claim(name);
         claims.push(claim);
         claim.continuing++;
-        claim.asker = asker;
         claim.wanted = unionOf(claim.wanted, mode);
         open++;
         const { epoch } = claim;
@@ -345,7 +343,6 @@ export class NfsClaims implements Arbiter {
         const runs = [run, ...saved.earlierRuns ?? []];
         const ask = () =>
           this.#send(claim, { op: "reclaim", name, mode, graceMs, token, valueOpen, runs }, heard, {
-            ...asker,
             isUrgent: true,
           });
         const heard: Answered = (answer, now) => {
@@ -357,7 +354,7 @@ export class NfsClaims implements Arbiter {
             });
           }
           if (answer.type === "granted" && claim.epoch === epoch) {
-            this.#believe(claim, answer, asker);
+            this.#believe(claim, answer, saved.account ?? "");
             proven.set(`${lock} ${name}`, epoch);
           }
           finish();
@@ -413,6 +410,7 @@ export class NfsClaims implements Arbiter {
     if (now < this.#roundDueMs && boot < this.#endMs) return;
     this.#roundDueMs = now + beatMs / ROUNDS_A_BEAT;
     const due: RemoteClaim[] = [];
+    const counts = new Map<string, number>();
     this.#endMs = Infinity;
     for (const claim of [...this.#known.values()]) {
       if (!claim.given) continue;
@@ -422,19 +420,20 @@ export class NfsClaims implements Arbiter {
         continue;
       }
       this.#endMs = Math.min(this.#endMs, endMs);
+      counts.set(claim.account, (counts.get(claim.account) ?? 0) + 1);
       if (!claim.beating && boot >= claim.provenMs + beatMs) due.push(claim);
     }
     this.#endDueMs = now + this.#endMs - boot;
-    // If there are more names than can be proven in time, the accounts with the most lose theirs.
-    // Not by sessions: a turn would prove 32 names of a large one, and one of many small ones.
-    for (const [account, own] of Map.groupBy(due, ({ account }) => account)) {
+    // If there are more names than can be proven in time, the account with the most loses its locks first.
+    const most = Math.max(...counts.values());
+    for (const [isUrgent, own] of Map.groupBy(due, ({ account }) => counts.get(account) !== most)) {
       for (let from = 0; from < own.length; from += BEAT_MAX) {
-        this.#beat(own.slice(from, from + BEAT_MAX), account);
+        this.#beat(own.slice(from, from + BEAT_MAX), { isUrgent });
       }
     }
   }
 
-  #beat(due: readonly RemoteClaim[], account: string): void {
+  #beat(due: readonly RemoteClaim[], queueing: Queueing): void {
     const epochs = due.map(({ epoch }) => epoch);
     for (const claim of due) claim.beating = true;
     const descriptors = due.map(({ descriptor }) => descriptor);
@@ -448,9 +447,9 @@ export class NfsClaims implements Arbiter {
         if (proof === "lost") return this.#lose(claim, now);
         if (typeof proof === "number") claim.provenMs = Math.max(claim.provenMs, proof);
         // In the lane of the name, so that no proof waits for it.
-        this.#send(claim, { op: "check", name: claim.name }, undefined, { id: "", account });
+        this.#send(claim, { op: "check", name: claim.name });
       });
-    }, { id: "", account });
+    }, queueing);
   }
 
   /** Returns when the claim expires: milliseconds since the start of the machine. */
@@ -524,15 +523,14 @@ export class NfsClaims implements Arbiter {
   setValue(command: SetValue, name: string): "later" {
     const claim = this.#claim(name);
     claim.lastSet = command;
-    const { id, account } = this.#host.askerOf(command.session) ?? NOBODY;
     // When nobody hears the answers, only the last value matters.
     const isWanted = () =>
-      claim.lastSet === command || (!this.#isClosing && this.#host.askerOf(command.session) !== undefined);
+      claim.lastSet === command || (!this.#isClosing && this.#host.hasSession(command.session));
     this.#send(claim, { op: "value", name, text: command.value }, (answer) => {
       const message = "Cannot set the value of the lock: it is lost";
       const refusal = answer.type === "refused" ? answer.refusal : undefined;
       this.#host.valueSet(command, answer.type === "lost" ? { code: "NOT_HELD", message } : refusal);
-    }, { id, account, isWanted });
+    }, { session: command.session, isWanted });
     return "later";
   }
 
@@ -558,11 +556,11 @@ export class NfsClaims implements Arbiter {
       if (found.type !== "verified") return finish(false, then);
       claim.provenMs = Math.max(claim.provenMs, found.provenMs);
       finish(found.held, then);
-    }, this.#impatient(request.session, now));
+    }, this.#impatient(request.session.id, now));
   }
 
   look(names: readonly string[], now: number, done: (outside: Outsiders) => void, session: SessionId): void {
-    const asker = this.#impatient(this.#host.askerOf(session) ?? NOBODY, now);
+    const queueing = this.#impatient(session, now);
     const found = new Map<string, Outside>();
     const outsideOf = (name: string) =>
       found.get(name) ?? unknownOutside(name, "the file server does not answer");
@@ -579,7 +577,7 @@ export class NfsClaims implements Arbiter {
           found.set(name, { ...claim.outside, value: answer.value });
         }
         if (--open === 0) finish(undefined, now);
-      }, asker);
+      }, queueing);
     }
   }
 
@@ -588,16 +586,16 @@ export class NfsClaims implements Arbiter {
     const finish = this.#ask(now, done, { code: "STORE_UNAVAILABLE", message });
     this.#lanes.send(COMMON_LANE, { op: "break", name, token, slot, why }, (answer, then) => {
       if (answer.type === "broken") finish(answer.left, then);
-    }, this.#impatient(this.#host.askerOf(session) ?? NOBODY, now));
+    }, this.#impatient(session, now));
   }
 
-  /** Returns the asker of a question, which is not sent after its time. */
-  #impatient({ id, account }: Asker, now: number): Asker {
-    return { id, account, isWanted: () => this.#options.clock.now() < now + PATIENCE_MS };
+  /** Queues a read so that it is dropped once it has timed out. */
+  #impatient(session: SessionId, now: number): Queueing {
+    return { session, isWanted: () => this.#options.clock.now() < now + PATIENCE_MS };
   }
 
-  backlogOf(asker: Asker): Promise<void> | undefined {
-    return this.#lanes.backlogOf(asker);
+  backlogOf(session: SessionId): Promise<void> | undefined {
+    return this.#lanes.backlogOf(session);
   }
 
   outsideHolder(name: string): Party | undefined {
@@ -686,7 +684,7 @@ export class NfsClaims implements Arbiter {
     return this.#known.getOrInsertComputed(name, () => new RemoteClaim(name, this.#lanes.laneOf(name)));
   }
 
-  #send(claim: RemoteClaim, operation: Operation, answered?: Answered, asker = claim.asker): void {
+  #send(claim: RemoteClaim, operation: Operation, answered?: Answered, queueing: Queueing = {}): void {
     claim.errands++;
     this.#lanes.send(claim.lane, operation, (answer, now) => {
       claim.errands--;
@@ -694,13 +692,12 @@ export class NfsClaims implements Arbiter {
       if (answer.type === "lost" && claim.given) this.#lose(claim, now);
       answered?.(answer, now);
       this.#forgetIfIdle(claim);
-    }, asker);
+    }, queueing);
   }
 
-  /** Sends an operation that other hosts wait for. Each name has its own turns, apart from all resumes. */
+  /** Sends an operation that other hosts wait for. */
   #free(claim: RemoteClaim, operation: Operation): void {
-    const asker = { id: claim.name, account: `releases of ${claim.asker.account}`, isUrgent: true };
-    this.#send(claim, operation, undefined, asker);
+    this.#send(claim, operation, undefined, { isUrgent: true });
   }
 
   #forgetIfIdle(claim: RemoteClaim): void {
@@ -872,7 +869,7 @@ class RemoteJournals implements SessionJournals {
         else batch.next.push(search);
       }
       this.#search(batch);
-    }, { id: "", account: "searches in journals", isUrgent: true });
+    }, { isUrgent: true });
   }
 
   left(done: (left: LeftNames) => void): void {
@@ -922,9 +919,7 @@ export class RemoteClaim implements Timed {
   /** The descriptor of its locks, while it is valid. */
   descriptor = -1;
   epoch = 0;
-  /** The session that asked for it last: its turns do the work that no request waits for. */
-  asker: Asker = NOBODY;
-  /** The account of the first grant under it: its turns do the heartbeats. */
+  /** The account of the first grant under it, which decides the priority of its heartbeats. */
   account = "";
   /** The last request to set its value. */
   lastSet: SetValue | undefined;
