@@ -17,15 +17,14 @@
  * @module
  */
 import { abortingWith, checkWhenRead, onAbort } from "./abort.ts";
-import type { Client } from "./client.ts";
 import { IDLE_CLOCK, RUNTIME_CLOCK } from "./clock.ts";
 import { isSettledFirst } from "./connection.ts";
 import { ConnectionError, LockError } from "./errors.ts";
 import { backoffMs, pause } from "./failover.ts";
 import { type AcquireOptions, ANSWER_MS, type Lock, ON_RELEASE } from "./lock.ts";
 import type { ErrorCode } from "./protocol/codes.ts";
-import type { ClientProfile, EventName, NameReport } from "./protocol/messages.ts";
-import type { WatchOptions } from "./watch.ts";
+import type { ClientProfile, EventName, Guarantee, NameReport } from "./protocol/messages.ts";
+import type { Watch, WatchOptions } from "./watch.ts";
 
 /** Options of {@link lead}. */
 export interface LeadOptions
@@ -71,9 +70,18 @@ const TERM_MS_MIN = 1_000;
 /** Codes of a refusal that the next request would get, too. */
 const LASTING_CODES: ReadonlySet<ErrorCode> = new Set(["BAD_REQUEST", "DENIED", "UNSUPPORTED", "DEADLOCK"]);
 
+/** The part of `Client` that elections use. */
+interface ElectionClient {
+  readonly closed: Promise<unknown>;
+  readonly guarantee: Guarantee | undefined;
+  acquire(name: string, options: AcquireOptions): Promise<Lock>;
+  who(name: string): Promise<NameReport>;
+  watch(prefix: string, options: WatchOptions): Watch;
+}
+
 /** See `Client.lead`. */
 export async function lead(
-  client: Client,
+  client: ElectionClient,
   name: string,
   { value: reason, signal, ...options }: LeadOptions,
   body: TermBody,
@@ -99,10 +107,10 @@ export async function lead(
   if (failure !== null) throw failure;
 }
 
-const CLOSED = new WeakMap<Client, AbortSignal>();
+const CLOSED = new WeakMap<ElectionClient, AbortSignal>();
 
 /** Returns a signal that aborts with the result of `client.closed`. A promise would keep all listeners. */
-function closedSignal(client: Client): AbortSignal {
+function closedSignal(client: ElectionClient): AbortSignal {
   if (!CLOSED.has(client)) {
     const controller = new AbortController();
     CLOSED.set(client, controller.signal);
@@ -113,7 +121,7 @@ function closedSignal(client: Client): AbortSignal {
 
 /** Waits for the lock, also while no server can grant it. Resolves to undefined when `signal` aborts. */
 async function campaign(
-  client: Client,
+  client: ElectionClient,
   name: string,
   options: AcquireOptions & { readonly signal: AbortSignal },
 ): Promise<Lock | undefined> {
@@ -189,7 +197,7 @@ const WAITS: ReadonlySet<EventName> = new Set(["waiting", "gave-up"]);
 
 /** See `Client.leader`. */
 export async function* leader(
-  client: Client,
+  client: ElectionClient,
   name: string,
   options: WatchOptions = {},
 ): AsyncGenerator<Leader | null, void, undefined> {
@@ -239,7 +247,7 @@ function termOf(leader: Leader | null): string {
 }
 
 /** Returns the leader, or null when there is none; undefined while no server or store can be reached. */
-async function leaderNow(client: Client, name: string): Promise<Leader | null | undefined> {
+async function leaderNow(client: ElectionClient, name: string): Promise<Leader | null | undefined> {
   let report: NameReport;
   try {
     report = await client.who(name);

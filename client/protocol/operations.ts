@@ -15,7 +15,7 @@
  * @module
  */
 import { LIST_NAMES_DEFAULT } from "./limits.ts";
-import type { Party, Records, Word } from "./messages.ts";
+import type { Party, Records, Word } from "./fields.ts";
 
 /** Fields, each with the word for its type. */
 export type Words = Readonly<Record<string, Word>>;

@@ -48,10 +48,10 @@ import {
   type Place,
   placesOf,
   requestOf,
+  type Resource,
   type SessionLocks,
   type Waiter,
 } from "./request.ts";
-import type { Resource } from "./resource.ts";
 import { blockersAt, blockersOf, type Cycle, type CycleStep, SEARCHED_MAX, waitsOf } from "./wait_graph.ts";
 
 const NOT_IN_TIME = "it was not granted in time";

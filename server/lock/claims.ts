@@ -44,8 +44,11 @@ export interface Claims {
    */
   prolong?(place: Place): Fault | undefined;
 
-  /** Weakens the claim on a name to exactly `union`; NL means none. Cannot fail. */
-  settle(name: string, union: Mode, now: number): void;
+  /**
+   * Weakens the claim on a name to exactly `union`; NL means none. Cannot fail. `isOneOfMany`: thousands of
+   * names are released at once, so an unused claim may be given up a little later.
+   */
+  settle(name: string, union: Mode, now: number, isOneOfMany?: boolean): void;
 
   /** Returns the value block that the last grant of {@link admit} found on the name. */
   value(name: string): ValueBlock | undefined;

@@ -8,21 +8,32 @@
  */
 import { type Mode, MODES } from "../../client/protocol/modes.ts";
 import { allConflict, CONFLICTS, MODE_BIT } from "./mode.ts";
-import type { Place } from "./request.ts";
+
+/** What a queue needs to know about a place (see `Place` in `request.ts`). */
+export interface Queueable<P> {
+  previous: P | undefined;
+  next: P | undefined;
+  readonly mode: Mode;
+  readonly request: {
+    readonly arrival: number;
+    readonly places: readonly unknown[];
+    readonly session: { readonly account: string };
+  };
+}
 
 /**
  * A doubly linked list through the places themselves, in the order of arrival: adding and removing allocate
  * no memory.
  */
-export class PlaceList implements Iterable<Place> {
-  first: Place | undefined = undefined;
-  last: Place | undefined = undefined;
+export class PlaceList<P extends Queueable<P>> implements Iterable<P> {
+  first: P | undefined = undefined;
+  last: P | undefined = undefined;
   size = 0;
   /** The last place that was inserted: the next one is mostly of the same client, and belongs near it. */
-  #inserted: Place | undefined;
+  #inserted: P | undefined;
 
   /** Adds a place that is in no list at the end. */
-  push(place: Place): void {
+  push(place: P): void {
     this.#link(place, this.last, undefined);
   }
 
@@ -30,7 +41,7 @@ export class PlaceList implements Iterable<Place> {
    * Adds a place in the order of arrival. New requests go to the end at once. It takes a search for one that
    * returns because its claim was refused late, or that waited at a daemon that has ended.
    */
-  insert(place: Place): void {
+  insert(place: P): void {
     const { arrival } = place.request;
     if (!this.last || this.last.request.arrival < arrival) return this.push(place);
     let before = this.#inserted;
@@ -42,7 +53,7 @@ export class PlaceList implements Iterable<Place> {
   }
 
   /** Removes a place that is in this list. */
-  remove(place: Place): void {
+  remove(place: P): void {
     if (place === this.#inserted) this.#inserted = place.previous;
     if (place.previous) place.previous.next = place.next;
     else this.first = place.next;
@@ -52,11 +63,11 @@ export class PlaceList implements Iterable<Place> {
     this.size--;
   }
 
-  *[Symbol.iterator](): Iterator<Place> {
+  *[Symbol.iterator](): Iterator<P> {
     for (let place = this.first; place; place = place.next) yield place;
   }
 
-  #link(place: Place, before: Place | undefined, after: Place | undefined): void {
+  #link(place: P, before: P | undefined, after: P | undefined): void {
     place.previous = before;
     place.next = after;
     if (before) before.next = place;
@@ -68,9 +79,9 @@ export class PlaceList implements Iterable<Place> {
 }
 
 /** The waiters of one name. */
-export class WaitQueue {
-  readonly #single = listsByMode();
-  readonly #several = listsByMode();
+export class WaitQueue<P extends Queueable<P>> {
+  readonly #single = listsByMode<P>();
+  readonly #several = listsByMode<P>();
   readonly #counts: Record<Mode, number> = { NL: 0, CR: 0, CW: 0, PR: 0, PW: 0, EX: 0 };
   readonly #accounts = new Map<string, number>();
   /** The set of modes of all waiters. */
@@ -83,7 +94,7 @@ export class WaitQueue {
   isSearched = true;
 
   /** Adds a waiter in the order of its arrival. */
-  add(place: Place): void {
+  add(place: P): void {
     this.#listOf(place).insert(place);
     if (place.request.places.length > 1) this.severalSize++;
     this.modes |= MODE_BIT[place.mode];
@@ -93,7 +104,7 @@ export class WaitQueue {
   }
 
   /** Removes a waiter. */
-  remove(place: Place): void {
+  remove(place: P): void {
     this.#listOf(place).remove(place);
     if (place.request.places.length > 1) this.severalSize--;
     if (--this.#counts[place.mode] === 0) this.modes &= ~MODE_BIT[place.mode];
@@ -131,16 +142,16 @@ export class WaitQueue {
    * The caller removes each of them, and may add it again. Then earlier waiters may have become free: search
    * again until none is found.
    */
-  *free(held: () => number, passed: () => number, ready: (place: Place) => boolean): Generator<Place> {
+  *free(held: () => number, passed: () => number, ready: (place: P) => boolean): Generator<P> {
     if (this.severalSize > 0) return yield* this.#freeInOrder(held, passed, ready);
     for (let next = this.#next(held(), passed()); next; next = this.#next(held(), passed())) yield next;
   }
 
-  #next(held: number, passed: number): Place | undefined {
-    let found: Place | undefined;
+  #next(held: number, passed: number): P | undefined {
+    let found: P | undefined;
     for (const mode of MODES) {
       if ((this.modes & ~passed & MODE_BIT[mode]) === 0 || CONFLICTS[mode] & held) continue;
-      const head = this.#single[mode].first as Place;
+      const head = this.#single[mode].first as P;
       if (found && found.request.arrival < head.request.arrival) continue;
       if (!this.conflictsBefore(mode, head.request.arrival)) found = head;
     }
@@ -148,8 +159,8 @@ export class WaitQueue {
   }
 
   /** The waiters in these modes, in the order of arrival. */
-  *inOrder(modes = this.modes): Generator<Place> {
-    const heads: (Place | undefined)[] = [];
+  *inOrder(modes = this.modes): Generator<P> {
+    const heads: (P | undefined)[] = [];
     for (const mode of MODES) {
       if (modes & MODE_BIT[mode]) heads.push(this.#single[mode].first, this.#several[mode].first);
     }
@@ -170,8 +181,8 @@ export class WaitQueue {
   *#freeInOrder(
     held: () => number,
     passed: () => number,
-    ready: (place: Place) => boolean,
-  ): Generator<Place> {
+    ready: (place: P) => boolean,
+  ): Generator<P> {
     let ahead = 0;
     for (const place of this.inOrder()) {
       const { mode } = place;
@@ -182,18 +193,18 @@ export class WaitQueue {
     }
   }
 
-  #countAccount({ request: { session: { account } } }: Place, change: 1 | -1): void {
+  #countAccount({ request: { session: { account } } }: P, change: 1 | -1): void {
     const count = this.sizeOf(account) + change;
     if (count > 0) this.#accounts.set(account, count);
     else this.#accounts.delete(account);
   }
 
-  #listOf(place: Place): PlaceList {
+  #listOf(place: P): PlaceList<P> {
     return (place.request.places.length > 1 ? this.#several : this.#single)[place.mode];
   }
 }
 
-function listsByMode(): Readonly<Record<Mode, PlaceList>> {
+function listsByMode<P extends Queueable<P>>(): Readonly<Record<Mode, PlaceList<P>>> {
   return {
     NL: new PlaceList(),
     CR: new PlaceList(),

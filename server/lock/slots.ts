@@ -8,8 +8,7 @@
 import type { Fault } from "../../client/protocol/codes.ts";
 import { BREAK_LOCKS_MAX, SLOTS_MAX } from "../../client/protocol/limits.ts";
 import type { Acquire, Break } from "./commands.ts";
-import type { LockRequest, Place } from "./request.ts";
-import type { Resource } from "./resource.ts";
+import type { LockRequest, Place, Resource } from "./request.ts";
 
 const SLOT = /\*(\d+)$/;
 

@@ -49,8 +49,15 @@ import {
 } from "./commands.ts";
 import { CONFLICTS, covers, MODE_BIT, union } from "./mode.ts";
 import { modeAt, sortNames } from "./paths.ts";
-import { Conversion, LockRequest, Place, SessionLocks, type Waiter, WARNING_SHARE } from "./request.ts";
-import { Resource } from "./resource.ts";
+import {
+  Conversion,
+  LockRequest,
+  Place,
+  Resource,
+  SessionLocks,
+  type Waiter,
+  WARNING_SHARE,
+} from "./request.ts";
 import { breakText, refuseSlots, toBreak, withoutSlot } from "./slots.ts";
 import { findCycle, findCycleThrough } from "./wait_graph.ts";
 
@@ -98,6 +105,8 @@ const ARRIVALS_MAX = 2 ** 36;
 /** How many waits may have the same arrival, since they began at different daemons. */
 const EQUALS_MAX = 2 ** 10;
 const NOTHING: Refused = { modes: 0 };
+/** When more names than this are released at once, their claims go in steps: the disk may be slow. */
+const MANY_NAMES = 256;
 /** A queue with this many multi-name waiters is searched only after one of their blockers has gone. */
 const LONG_QUEUE = 64;
 
@@ -176,7 +185,8 @@ export class LockTable {
       if (request.conversion) this.#endConversion(request.conversion);
       this.#end(request, "died");
     }
-    for (const resource of touched) this.#resettle(resource, now);
+    const areMany = touched.size > MANY_NAMES;
+    for (const resource of touched) this.#resettle(resource, now, NOTHING, areMany);
   }
 
   /** Sets how much of an account's share of `locksMax` is kept for sessions that it may resume. */
@@ -360,7 +370,8 @@ export class LockTable {
     // released.
     this.#emit({ type: "released-all", session: id, request: command, locks: held.length + released, ended });
     const touched = resourcesOfAll(held);
-    for (const resource of touched) this.#resettle(resource, now);
+    const areMany = touched.size > MANY_NAMES;
+    for (const resource of touched) this.#resettle(resource, now, NOTHING, areMany);
   }
 
   /** Converts a lock in place: it is held in the old mode until it is held in the new one. */
@@ -856,7 +867,7 @@ export class LockTable {
    * what is held. Also handles the names of all locks and waits that end meanwhile. `refused` modes are
    * skipped until the claims call {@link retry}.
    */
-  #resettle({ name }: Pick<Resource, "name">, now: number, refused = NOTHING): void {
+  #resettle({ name }: Pick<Resource, "name">, now: number, refused = NOTHING, isOneOfMany = false): void {
     const resource = this.resources.get(name);
     // A late answer may be about a name that is no longer in use.
     if (!resource) return this.#claims.settle(name, "NL", now);
@@ -869,7 +880,7 @@ export class LockTable {
       if (each.queue?.size && !isSearchedInVain(each)) {
         this.#promoteWaiters(each, { now, passed, touched });
       }
-      this.#claims.settle(each.name, union(each.claimedModes), now);
+      this.#claims.settle(each.name, union(each.claimedModes), now, isOneOfMany);
       this.#dropIfEmpty(each);
     }
   }

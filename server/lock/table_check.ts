@@ -7,9 +7,8 @@
  */
 import { assert } from "../runtime/assert.ts";
 import { blockersAt, blockersOf } from "./wait_graph.ts";
-import { LockRequest, type Place, type SessionLocks, type Waiter } from "./request.ts";
+import { LockRequest, type Place, type Resource, type SessionLocks, type Waiter } from "./request.ts";
 import { compatible, MODE_BIT } from "./mode.ts";
-import type { Resource } from "./resource.ts";
 import type { LockTable } from "./table.ts";
 
 /**

@@ -15,8 +15,15 @@
  */
 import type { Mode } from "../../client/protocol/modes.ts";
 import { anyConflict, CONFLICTS, MODE_BIT } from "./mode.ts";
-import { Conversion, type LockRequest, type Place, placesOf, requestOf, type Waiter } from "./request.ts";
-import type { Resource } from "./resource.ts";
+import {
+  Conversion,
+  type LockRequest,
+  type Place,
+  placesOf,
+  requestOf,
+  type Resource,
+  type Waiter,
+} from "./request.ts";
 
 /** One step of a cycle: `waiter` waits for `blocker`, which belongs to the next step's waiter. */
 export interface CycleStep {

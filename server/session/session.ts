@@ -18,22 +18,43 @@ import type {
 import { OPERATIONS, type Row } from "../../client/protocol/operations.ts";
 import { clientText } from "../../client/protocol/text.ts";
 import { assertNever } from "../runtime/assert.ts";
+import type { Clock } from "../runtime/clock.ts";
 import { Deadlines, type Timed, type Timers } from "../runtime/deadlines.ts";
+import type { LogFields } from "../runtime/log.ts";
 import { Shares } from "../runtime/shares.ts";
 import { doneOf } from "../lock/answers.ts";
 import { OWN_REQUEST } from "../lock/commands.ts";
 import { below, faultOfPaths, namesOfPaths } from "../lock/paths.ts";
 import { slotNames } from "../lock/slots.ts";
-import type { Acquire, Effect, Refused, SessionId, Store } from "../store/store.ts";
+import type { Acquire, Convert, Effect, Refused, SessionId, Store } from "../store/store.ts";
 import { type Access, type Denial, denial } from "./access.ts";
-import type { Sessions } from "./sessions.ts";
-import type { WatchEffect } from "./watches.ts";
+import type { WatchEffect, Watches } from "./watches.ts";
 
 /** A command to a session: a checked request of the protocol, from any interface. */
 export type Command = Exclude<
   CheckedRequest,
   { readonly op: "hello" | "ping" | "bye" | "sessions" | "kick" | "status" | "drain" }
 >;
+
+/** What a session needs from its owner. `Sessions` implements and documents these members. */
+export interface SessionHost {
+  readonly store: Store;
+  readonly clock: Clock;
+  readonly watches: Watches;
+  readonly kept: KeptLocks;
+  readonly observer: {
+    asked(wanted: Acquire, now: number): void;
+    converts(command: Convert, now: number): void;
+  } | undefined;
+  audit(event: string, fields: LogFields): void;
+  beginCommand(): number;
+  endCommand(): void;
+  deliver(effect: Effect): void;
+  refusalToKeep(atLeastMs: number, access: Access): Fault<"LIMIT"> | undefined;
+  mayWait(session: Session): boolean;
+  leave(session: Session, listener: SessionListener): void;
+  end(session: Session): Promise<Fault | undefined> | void;
+}
 
 /** Verbs for the message of a refusal, if the name of the operation is unsuitable. */
 const VERBS: Readonly<Partial<Record<Command["op"], string>>> = { acquire: "lock", who: "tell who has" };
@@ -111,9 +132,9 @@ export class Session implements Timed {
   /** What a connection that resumes it takes over. */
   seat: Seat | undefined;
   #lastReleaseAll = 0;
-  readonly #sessions: Sessions;
+  readonly #sessions: SessionHost;
 
-  constructor(known: KnownOfSession, sessions: Sessions) {
+  constructor(known: KnownOfSession, sessions: SessionHost) {
     this.id = known.id;
     this.client = known.client;
     this.graceMs = known.graceMs;

@@ -155,7 +155,7 @@ export class Watches {
   endSession(session: SessionId): void {
     this.#yields.delete(session);
     this.#unaware.delete(session);
-    for (const id of [...this.#bySession.get(session).keys() ?? []]) this.end(session, id);
+    for (const id of [...this.#bySession.get(session)?.keys() ?? []]) this.end(session, id);
   }
 
   /** Sends an event to every watch that matches its name and has permission to read it. */

@@ -36,8 +36,7 @@ import type {
   Spared,
 } from "../lock/commands.ts";
 import { isBelow } from "../lock/paths.ts";
-import type { ContinuedRequest } from "../lock/request.ts";
-import type { Resource } from "../lock/resource.ts";
+import type { ContinuedRequest, Resource } from "../lock/request.ts";
 import { resourcesOf, withoutSlot } from "../lock/slots.ts";
 
 export type { Acquire, Break, Convert, LockCommand, Release, Renew, SetValue } from "../lock/commands.ts";

@@ -23,7 +23,7 @@ import {
   type PageQuery,
   type Transaction,
 } from "../../server/store/etcd/calls.ts";
-import { turnsPass } from "./stage_steps.ts";
+import { turnsPass } from "./event_loop.ts";
 
 /**
  * What becomes of a transaction: carried out and answered; carried out, the answer lost; lost itself; held
@@ -65,6 +65,8 @@ export class FakeEtcd {
   lagMs = 0;
   /** Whether watches hear only what a test has them {@link tell}: answers are then ahead of them. */
   isHeldBack = false;
+  /** While set, transactions wait for this promise before they are applied. */
+  gate: Promise<void> | undefined;
   /** The watch that is told of nothing until it is {@link cut}, by its number. */
   deaf: number | undefined;
   /** How many transactions were carried out. */
@@ -91,6 +93,7 @@ export class FakeEtcd {
         if (fate === "full" && lacksSpace) throw lacksSpace;
         if (fate === "late") this.#late.push(transaction);
         if (fate === "late" || fate === "request-lost") throw fault(fate, { ambiguous: true });
+        if (this.gate) await this.gate;
         const outcome = this.transact(transaction);
         await this.#answer();
         if (fate === "answer-lost") throw fault(fate, { ambiguous: true });

@@ -6,6 +6,9 @@
 import type { Fault } from "../../client/protocol/codes.ts";
 import type { Adopted, SessionId, Store } from "../../server/store/store.ts";
 import type { FakeEtcdStage, StoreStage } from "./store_stage.ts";
+import { turnsPass } from "./event_loop.ts";
+
+export { turnsPass };
 
 /** Lets seconds pass, with keep-alives on the way. */
 export async function pass(stage: FakeEtcdStage, ms: number): Promise<void> {
@@ -30,11 +33,6 @@ export function adopt(
 /** Lets other tasks go on for some steps. */
 export async function steps(count: number): Promise<void> {
   for (let step = 0; step < count; step++) await Promise.resolve();
-}
-
-/** Lets so many turns of the event loop go by. */
-export async function turnsPass(count: number): Promise<void> {
-  for (let turn = 0; turn < count; turn++) await new Promise((resolve) => setImmediate(resolve));
 }
 
 /** Lets what is under way go on a little, when it cannot be waited for: calls to etcd, and pauses of 1 ms. */

@@ -38,8 +38,6 @@ export interface BenchOptions {
   readonly over?: "local" | "nfs";
   /** The number of workers over NFS. Default: 1. */
   readonly lanes?: number;
-  /** Gives the answer to a read over NFS its turn. */
-  readonly answer?: (session: SessionId, work: () => void) => Promise<void>;
   /** Stands between the daemon and the C library. */
   readonly wrap?: (calls: FileCalls) => FileCalls;
 }

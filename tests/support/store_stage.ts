@@ -16,7 +16,7 @@ import type { SessionId, Store, StoreEffect } from "../../server/store/store.ts"
 import { FakeEtcd } from "./fake_etcd.ts";
 import { type InlineCourier, openedDirect } from "./inline_courier.ts";
 import { inlineNfsStore } from "./inline_nfs_store.ts";
-import { turnsPass } from "./stage_steps.ts";
+import { turnsPass } from "./event_loop.ts";
 import { LIBC, UNSYNCED_LIBC } from "./store_bench.ts";
 
 const LIMITS = {

@@ -138,19 +138,13 @@ export function checkFloors(files: readonly SourceFile[]): string[] {
   });
 }
 
-/**
- * Circles of imports, each once. Within one folder an `import type` makes no circle: it is gone at run time,
- * and records that know each other (a request, its session, its resource) have to name each other.
- */
+/** Reports each import cycle once. Type-only imports count too. */
 export function checkCircles(files: readonly SourceFile[]): string[] {
-  const counts = (importer: string) => ({ path, onlyTypes }: RelativeImport) => {
-    return !onlyTypes || folderOf(path) !== folderOf(importer);
-  };
   const sources = files.filter(({ isTypeScript }) => isTypeScript);
   const graph = new Map(
     sources.map((
       file,
-    ) => [file.path, relativeImports(file).filter(counts(file.path)).map(({ path }) => path)]),
+    ) => [file.path, relativeImports(file).map(({ path }) => path)]),
   );
   const done = new Set<string>();
   const circles: string[] = [];
@@ -201,17 +195,12 @@ function checkImportMap(file: SourceFile): string[] {
 interface RelativeImport {
   readonly path: string;
   readonly line: number;
-  readonly onlyTypes: boolean;
-}
-
-function folderOf(path: string): string {
-  return path.slice(0, path.lastIndexOf("/") + 1);
 }
 
 function relativeImports(file: SourceFile): RelativeImport[] {
-  return file.facts.imports.filter(({ what }) => what.startsWith(".")).map(({ what, line, onlyTypes }) => {
+  return file.facts.imports.filter(({ what }) => what.startsWith(".")).map(({ what, line }) => {
     const { pathname } = new URL(what, `file:///${file.path}`);
-    return { path: decodeURI(pathname.slice(1)), line, onlyTypes };
+    return { path: decodeURI(pathname.slice(1)), line };
   });
 }
 

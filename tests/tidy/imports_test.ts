@@ -73,7 +73,11 @@ Deno.test("checkCircles finds a circle however long", () => {
       "b/three.ts": 'export * from "../a/one.ts";',
       "b/self.ts": 'import "./self.ts";',
     })),
-    [`a/one.ts → a/two.ts → b/three.ts → a/one.ts: ${advice}`, `b/self.ts → b/self.ts: ${advice}`],
+    [
+      `a/one.ts → a/two.ts → b/three.ts → a/one.ts: ${advice}`,
+      `a/one.ts → a/two.ts → a/one.ts: ${advice}`,
+      `b/self.ts → b/self.ts: ${advice}`,
+    ],
   );
 });
 

@@ -198,13 +198,7 @@ class EventStream implements SessionListener {
     // No limit would count what waits for it, however often the stream is resumed.
     if (this.#reader?.outgoing.writableNeedDrain) this.#reader.outgoing.destroy();
     this.#stopTelling();
-    const { sessions, turn } = this.#parts;
-    // Earlier events must go into the replay buffer first.
-    turn(() => {
-      if (!this.#session) return;
-      this.#session.access = access;
-      sessions.watches.tellAll(this.#session.id);
-    });
+    this.#session.access = access;
     this.#reader = reader;
     outgoing.on("close", () => this.#detach(reader));
     // The client may have disconnected before.

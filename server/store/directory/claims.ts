@@ -49,12 +49,14 @@ import {
 import {
   type HolderNote,
   readHolderNote,
+  type Turns,
   ValueBlocks,
   type ValueReader,
   WaitNotes,
   writeHolderNote,
 } from "./notes.ts";
 import {
+  type FileRecord,
   hasValue,
   HEAD_BYTES,
   LINE_BYTES,
@@ -63,13 +65,17 @@ import {
   readNumber,
   readOrigin,
 } from "./record.ts";
-import { type FileRecord, Tokens, type TokenSource } from "./tokens.ts";
+import { Tokens, type TokenSource } from "./tokens.ts";
 
 /** First retry of a name that other processes hold, in milliseconds. */
 export const RETRY_MS_MIN = 1;
 /** How often a lock file is opened again that was removed between opening and locking. */
 const REOPEN_TRIES = 100;
 
+/** Number of claims that are released at once, of those that are {@link Claims.settle | one of many}. */
+const SETTLED_AT_ONCE = 256;
+/** Delay until the next of them, in milliseconds. */
+const SETTLED_EVERY_MS = 1;
 /**
  * How often a lock is tried without a pause that no other daemon can keep: one that waits for it has it only
  * until it has checked the grace mark. That takes microseconds, unless it is paused or reads a long journal.
@@ -106,7 +112,7 @@ export interface LocalClaimsOptions {
   readonly turns?: Turns;
   /** Absent in a worker, where the main thread decides when to try again. */
   readonly timers?: Timers;
-  readonly host?: Pick<ArbiterHost, "retry" | "waiterOf" | "holderOf" | "awaited">;
+  readonly host?: Pick<ArbiterHost, "retry" | "holderOf" | "awaited">;
 }
 
 /** The part of a candidate that matters here. */
@@ -146,6 +152,9 @@ export class LocalClaims implements Claims {
   /** Files that other processes hold, with the time of the next try. */
   readonly #retries: Deadlines<LockFile>;
   readonly #notesTask: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#writeNotes(now) };
+  readonly #settleTask: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#settleSome(now) };
+  /** Unused claims that are released in steps. */
+  readonly #unsettled: LockFile[] = [];
   /** Files whose claim or grace mark is too strong, since a call has failed. */
   readonly #tooStrong = new Set<LockFile>();
   /** Files whose holders want to know when others wait. */
@@ -189,6 +198,7 @@ export class LocalClaims implements Claims {
     const { resource, mode, graceMs: sessionMs, request, from = "NL", competes = false } = wanted;
     const file = this.#files.open(resource.name, now);
     if ("code" in file) return file;
+    if (file.isUnsettled) this.#settle(file, "NL", now);
     // NL conflicts with no other mode.
     const graceMs = mode === "NL" ? 0 : sessionMs;
     const before = file.claim;
@@ -283,6 +293,7 @@ export class LocalClaims implements Claims {
   reclaim(place: ClaimedLock, run: number, union: Mode, now: number): boolean | Fault {
     const file = this.#files.open(place.resource.name, now);
     if ("code" in file) return { code: "STORE_UNAVAILABLE", message: file.message };
+    if (file.isUnsettled) this.#settle(file, "NL", now);
     const before = file.claim;
     // A worker has opened it again already, since it reads the file first.
     const unopened = this.#host && this.#files.reopenIfDeleted(file);
@@ -401,17 +412,32 @@ export class LocalClaims implements Claims {
     this.#noteSoon(now);
   }
 
-  settle(name: string, union: Mode, now: number): void {
+  settle(name: string, union: Mode, now: number, isOneOfMany = false): void {
     const file = this.#files.get(name);
-    if (file && file.claim !== union) this.#settle(file, union, now);
+    if (!file || file.claim === union) return;
+    if (union === "NL" && isOneOfMany && !this.#isSole) {
+      if (!file.isUnsettled) this.#unsettled.push(file);
+      file.isUnsettled = true;
+      if (this.#settleTask.heapIndex === -1) this.#timers.set(this.#settleTask, now);
+    } else this.#settle(file, union, now);
   }
 
-  /** Wipes the grace marks that {@link settle} has deferred. */
-  protected wipeDeferredMarks(): void {
+  /** Releases some of the unused claims whose release was delayed. */
+  #settleSome(now: number, files = this.#timers.takeSome(this.#unsettled, SETTLED_AT_ONCE)): void {
+    for (const file of files) {
+      if (file.isUnsettled && file.fd >= 0) this.#settle(file, "NL", now);
+    }
+    this.#timers.set(this.#settleTask, this.#unsettled.length > 0 ? now + SETTLED_EVERY_MS : Infinity);
+  }
+
+  /** Does all releases that were delayed. */
+  protected settleAll(now: number): void {
+    this.#settleSome(now, this.#unsettled.splice(0));
     this.#wipeMarks(this.#marked.splice(0));
   }
 
   #settle(file: LockFile, union: Mode, now: number): void {
+    file.isUnsettled = false;
     if (file.value && !covers(union, "PW")) this.#values.forgetWriter(file);
     if (union === "NL" && file.marks.knowsDead && this.#calls.read(file.fd, this.#head.fill(0), 0) > 0) {
       this.#marks.wipeExpired(file, this.#head);
@@ -907,7 +933,7 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
   }
 
   unlockAll(): void {
-    this.wipeDeferredMarks();
+    this.settleAll(this.#options.clock.now());
     this.#files.giveUpAll();
   }
 
@@ -1101,24 +1127,6 @@ export const TURN_MS = 20;
 export const LEAVE_MS = 2 * RETRY_MS_MAX;
 /** Age from which on a wait note is ignored, in milliseconds by the wall clock. */
 export const NOTE_FRESH_MS = 250;
-
-/** The times by which the daemons of a directory take turns. */
-export interface Turns {
-  /** See {@link TURN_MS}. */
-  readonly turnMs: number;
-  /** See {@link LEAVE_MS}. */
-  readonly leaveMs: number;
-  /** See {@link NOTE_FRESH_MS}. */
-  readonly noteFreshMs: number;
-  /** Age at which a daemon that still waits renews its note, in milliseconds. */
-  readonly noteRenewMs: number;
-  /**
-   * How the age of a note is measured. `by clock`: with the clock that the daemons of one machine share. `by
-   * sight`: since this daemon first saw it. A note then counts once, however old it is, and needs no common
-   * clock.
-   */
-  readonly noteAge: "by clock" | "by sight";
-}
 
 /** The turns of the daemons of one machine. */
 export const LOCAL_TURNS: Turns = {

@@ -23,7 +23,6 @@ import { type Clock, runningOf } from "../../runtime/clock.ts";
 import { isOfSystem } from "../../runtime/system_error.ts";
 import { compatible, covers, MODE_BIT, union } from "../../lock/mode.ts";
 import type { Ledger } from "./ledger.ts";
-import type { LockFile } from "./lock_files.ts";
 import {
   HEAD_BYTES,
   LINE_BYTES,
@@ -34,6 +33,19 @@ import {
   slotAt,
   writeLine,
 } from "./record.ts";
+
+/** The part of a `LockFile` that grace marks use. */
+interface MarkedFile {
+  readonly name: string;
+  readonly path: string;
+  readonly fd: number;
+  readonly claim: Mode;
+  readonly marks: FileMarks;
+  idleMs: number;
+  leaveUntilMs: number;
+  leftTo: Mode;
+  move(mode: Mode): number;
+}
 
 /**
  * Interval in which a daemon that waits for a grace checks whether the mark is still there, in milliseconds.
@@ -148,7 +160,7 @@ export class GraceMarks {
    * under that claim. The file is then left alone for a while. Expired marks are wiped. Throws a
    * LockFileError.
    */
-  keepOut(file: LockFile, head: Uint8Array, { mode, graceMs }: Wanted, now: number): boolean {
+  keepOut(file: MarkedFile, head: Uint8Array, { mode, graceMs }: Wanted, now: number): boolean {
     file.marks.forgetGone(head);
     if (!hasLines(head)) return false;
     let waits = false;
@@ -184,7 +196,7 @@ export class GraceMarks {
    * Leaves a mark for a grant that is about to be made, unless the present one is sufficient. Throws a
    * LockFileError.
    */
-  leave(file: LockFile, head: Uint8Array, { mode, graceMs }: Wanted): void {
+  leave(file: MarkedFile, head: Uint8Array, { mode, graceMs }: Wanted): void {
     const { marks } = file;
     if (marks.number === 0) marks.slot = this.#ledger.slot;
     if (marks.slot < 0) return;
@@ -200,7 +212,7 @@ export class GraceMarks {
    * Wipes the marks of dead daemons that have expired while this one had the file, before it leaves it. Also
    * those of locks that it continued.
    */
-  wipeExpired(file: LockFile, head: Uint8Array<ArrayBuffer>): void {
+  wipeExpired(file: MarkedFile, head: Uint8Array<ArrayBuffer>): void {
     const isUntold = (slot: number, mark: Mark) => this.#isUntold(slot, mark, file.name);
     const now = this.#clock.now();
     const over = file.marks.over(head, now, isUntold);
@@ -214,7 +226,7 @@ export class GraceMarks {
    * Wipes the expired marks from an idle file. Otherwise their expiry would be forgotten with it: a client
    * that tries once in a while would find them as if for the first time, again and again.
    */
-  wipeBeforeClosing(file: LockFile): void {
+  wipeBeforeClosing(file: MarkedFile): void {
     // Under a claim, so that a file server refuses a write that comes after the lease.
     if (!file.marks.knowsDead || file.fd < 0 || file.move("CR") < 0) return;
     const head = new Uint8Array(HEAD_BYTES);
@@ -230,7 +242,7 @@ export class GraceMarks {
    * the others. Not where a journal says that clients may come back: an HTTP lock goes on whenever its key is
    * used, unless another client has asked for the name.
    */
-  sweep(file: LockFile, head: Uint8Array): void {
+  sweep(file: MarkedFile, head: Uint8Array): void {
     const untold: number[] = [];
     for (let slot = 0; slot < MARK_SLOTS; slot++) {
       const mark = readMark(head, slot);
@@ -253,7 +265,7 @@ export class GraceMarks {
   }
 
   /** Leaves a mark of this daemon for a lock of a dead run that it continues. Throws a LockFileError. */
-  take(file: LockFile, head: Uint8Array, run: number, wanted: Wanted): void {
+  take(file: MarkedFile, head: Uint8Array, run: number, wanted: Wanted): void {
     if (wanted.mode === "NL" || file.marks.suffices(wanted)) return;
     if (this.#wouldOverwrite(file, head, run) && !this.#moveAside(file, head, run)) {
       throw new LockFileError(`Cannot write ${file.path}: the slot has the mark of a lock that is not over`);
@@ -275,7 +287,7 @@ export class GraceMarks {
    * Wipes the marks that no journal explains from the file of an EX lock that has gone on here, or is broken.
    * No other lock is beside it, but they would count after its end. Returns false when a call failed.
    */
-  wipeFormer(file: LockFile, head: Uint8Array): boolean {
+  wipeFormer(file: MarkedFile, head: Uint8Array): boolean {
     const slots = ALL_SLOTS.filter((slot) => {
       const mark = file.marks.isOwn(slot) ? undefined : readMark(head, slot);
       if (!mark) return false;
@@ -291,7 +303,7 @@ export class GraceMarks {
    * Whether a third daemon, which has ended, left a valid mark in this daemon's slot: then its journal, which
    * would have kept the slot, could not be written or is long gone, or all slots have one.
    */
-  #wouldOverwrite({ name, marks }: LockFile, head: Uint8Array, run: number): boolean {
+  #wouldOverwrite({ name, marks }: MarkedFile, head: Uint8Array, run: number): boolean {
     const { slot } = this.#ledger;
     const mark = marks.number === 0 && slot >= 0 ? readMark(head, slot) : undefined;
     if (!mark || runOf(mark) === run || marks.isOver(slot, mark, this.#clock.now())) return false;
@@ -304,7 +316,7 @@ export class GraceMarks {
    * Without an empty slot it replaces a mark that says no more, but not that of `run`. False: it cannot.
    * Throws a LockFileError.
    */
-  #moveAside({ fd, name, path }: LockFile, head: Uint8Array, run: number): boolean {
+  #moveAside({ fd, name, path }: MarkedFile, head: Uint8Array, run: number): boolean {
     const own = this.#ledger.slot;
     const mark = readMark(head, own) as Mark;
     if (this.runs.leftOn?.(own, runOf(mark), name)) return false;
@@ -346,7 +358,7 @@ export class GraceMarks {
   }
 
   /** Wipes the marks of runs of which nothing is left from a file that is held. */
-  wipeEnded(file: LockFile, head: Uint8Array): void {
+  wipeEnded(file: MarkedFile, head: Uint8Array): void {
     const slots = ALL_SLOTS.filter((slot) => {
       const mark = file.marks.isOwn(slot) ? undefined : readMark(head, slot);
       return mark && this.runs.isOver?.(slot, runOf(mark));
@@ -374,7 +386,7 @@ export class GraceMarks {
    * written, and the claim must therefore stay as it is. Otherwise others would take the mark for that of a
    * dead daemon, and wait for it. With NL it is always true: others may then wait without need.
    */
-  weaken(file: LockFile, claim: Mode): boolean {
+  weaken(file: MarkedFile, claim: Mode): boolean {
     const { marks } = file;
     if (claim === "NL" ? marks.number === 0 : covers(claim, marks.mode)) return true;
     // A lock that the journal has in a stronger mode than the mark could not go on after a death.
@@ -422,7 +434,7 @@ export class GraceMarks {
       { mode: mark.mode, forMs: Infinity, deadForMs: 0 };
   }
 
-  #write(file: LockFile, mode: Mode): number {
+  #write(file: MarkedFile, mode: Mode): number {
     const { marks } = file;
     const serial = this.#serial = (this.#serial + 1) % SERIALS;
     const number = mode === "NL" ? 0 : encodeGrace(marks.graceMs) * BESIDE + this.runs.run * SERIALS + serial;
@@ -438,7 +450,7 @@ export class GraceMarks {
    * file, new owners of the slots may be writing there, so those are kept free meanwhile. Returns false
    * when a read or write failed. `keepsClaim`: it does not try to have the whole file for that time.
    */
-  #wipe(file: LockFile, head: Uint8Array, slots: readonly number[], { keepsClaim = false } = {}): boolean {
+  #wipe(file: MarkedFile, head: Uint8Array, slots: readonly number[], { keepsClaim = false } = {}): boolean {
     const before = file.claim;
     const isAlone = before === "EX" || (!keepsClaim && file.move("EX") >= 0);
     let hasFailed = false;

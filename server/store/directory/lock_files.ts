@@ -27,10 +27,9 @@ import {
 } from "../../../ffi/file_calls.ts";
 import { assert } from "../../runtime/assert.ts";
 import type { Timed } from "../../runtime/deadlines.ts";
-import type { FileRecord } from "./tokens.ts";
 import { covers } from "../../lock/mode.ts";
 import { FileMarks, hasMarks } from "./grace_marks.ts";
-import { hasValue, HEAD_BYTES, readNumber, readOrigin } from "./record.ts";
+import { type FileRecord, hasValue, HEAD_BYTES, readNumber, readOrigin } from "./record.ts";
 
 /** Options of {@link LockFiles}. */
 export interface LockFilesOptions {
@@ -417,6 +416,8 @@ export class LockFile implements Timed {
   /** When a lock was last granted or weakened (monotonic ms), and whether its holder must still be noted. */
   grantedMs = 0;
   unnoted = false;
+  /** Whether the claim is unused, and still has to be released. */
+  isUnsettled = false;
   /** Whether the claim was released, and its grace mark still has to be wiped. */
   isMarked = false;
   /**

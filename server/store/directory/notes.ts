@@ -17,7 +17,6 @@ import { errnoText } from "../../../ffi/errno.ts";
 import type { FileCalls } from "../../../ffi/file_calls.ts";
 import type { Clock } from "../../runtime/clock.ts";
 import { compatible, covers } from "../../lock/mode.ts";
-import type { Turns } from "./claims.ts";
 import { lockedByOthers, type LockFile } from "./lock_files.ts";
 import { fnv1a, HEAD_BYTES, LINE_BYTES, LockFileError, readMode, readNumber, writeLine } from "./record.ts";
 
@@ -359,4 +358,22 @@ export class WaitNotes {
     }
     return now - file.seenNoteMs <= noteFreshMs;
   }
+}
+
+/** The times by which the daemons of a directory take turns. */
+export interface Turns {
+  /** See `TURN_MS` in `claims.ts`. */
+  readonly turnMs: number;
+  /** See `LEAVE_MS` in `claims.ts`. */
+  readonly leaveMs: number;
+  /** See `NOTE_FRESH_MS` in `claims.ts`. */
+  readonly noteFreshMs: number;
+  /** Age at which a daemon that still waits renews its note, in milliseconds. */
+  readonly noteRenewMs: number;
+  /**
+   * How the age of a note is measured. `by clock`: with the clock that the daemons of one machine share. `by
+   * sight`: since this daemon first saw it. A note then counts once, however old it is, and needs no common
+   * clock.
+   */
+  readonly noteAge: "by clock" | "by sight";
 }

@@ -115,3 +115,16 @@ export function fnv1a(bytes: Uint8Array, start: number, end: number): number {
 export class LockFileError extends Error {
   override readonly name = "LockFileError";
 }
+
+/** The record of tokens in a lock file. */
+export interface TokenRecord {
+  /** The highest assigned token. */
+  readonly number: number;
+  /** The mode whose grants may share `number`, or NL: none may. */
+  readonly mode: Mode;
+}
+
+/** The token record of a lock file, and the creator of the file. */
+export interface FileRecord extends TokenRecord {
+  readonly origin: Origin;
+}

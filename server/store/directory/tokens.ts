@@ -11,6 +11,7 @@ import type { FileCalls } from "../../../ffi/file_calls.ts";
 import { type Ledger, LedgerBusyError, LedgerError, TOKEN_MAX } from "./ledger.ts";
 import type { LockFile, LockFiles } from "./lock_files.ts";
 import {
+  type FileRecord,
   hasValue,
   LINE_BYTES,
   LockFileError,
@@ -18,13 +19,9 @@ import {
   readMode,
   readNumber,
   readOrigin,
+  type TokenRecord,
   writeLine,
 } from "./record.ts";
-
-/** The token record of a lock file, and the creator of the file. */
-export interface FileRecord extends TokenRecord {
-  readonly origin: Origin;
-}
 
 /** The part of the ledger that provides numbers above all tokens. */
 export type TokenSource = Pick<Ledger, "floor" | "reserve" | "cover">;
@@ -160,14 +157,6 @@ export class Tokens {
     const fault = bytes < 0 ? errnoText(-bytes) : "the disk is full";
     throw new LockFileError(`Cannot write ${file.path}: ${fault}`);
   }
-}
-
-/** The record of tokens in a lock file. */
-export interface TokenRecord {
-  /** The highest assigned token. */
-  readonly number: number;
-  /** The mode whose grants may share `number`, or NL: none may. */
-  readonly mode: Mode;
 }
 
 /**

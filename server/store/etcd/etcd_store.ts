@@ -28,9 +28,8 @@ import type {
   Party,
   ValueBlock,
 } from "../../../client/protocol/messages.ts";
-import { type Clock, epochMsOf, runningOf } from "../../runtime/clock.ts";
+import { epochMsOf, runningOf } from "../../runtime/clock.ts";
 import { Heap, WORK_BUDGET_MS } from "../../runtime/deadlines.ts";
-import type { Log } from "../../runtime/log.ts";
 import { Shares } from "../../runtime/shares.ts";
 import {
   Answers,
@@ -76,10 +75,10 @@ import {
   placesOf,
   removeFrom,
   requestOf,
+  Resource,
   SessionLocks,
   type Waiter,
 } from "../../lock/request.ts";
-import { Resource } from "../../lock/resource.ts";
 import { breakText, refuseSlots, toBreak, withoutSlot } from "../../lock/slots.ts";
 import { type Cycle, findCycle } from "../../lock/wait_graph.ts";
 import {
@@ -91,8 +90,8 @@ import {
   type Store,
   type StoreEffect,
 } from "../store.ts";
-import { BackgroundWork, batched } from "./background.ts";
-import { type EtcdCalls, EtcdFault, get, type Outcome, put, remove, unchanged } from "./calls.ts";
+import { BackgroundWork, batched, CallLimiter, SESSION_CALLS_MAX } from "./background.ts";
+import { EtcdFault, get, type Outcome, put, remove, unchanged } from "./calls.ts";
 import {
   type BlockValue,
   grantedValue,
@@ -112,6 +111,7 @@ import {
 import { type ClusterEvent, Follower, grantable, mayBeWritten, Mirror, type News } from "./mirror.ts";
 import {
   convertsOf,
+  type EtcdSession,
   granted,
   heldLock,
   type LocalConversion,
@@ -126,35 +126,17 @@ import {
   tooLate,
   unavailable,
 } from "./requests.ts";
-import { ANSWER_MS, type EtcdSession, EtcdSessions, type Resuming } from "./sessions.ts";
+import { ANSWER_MS, EtcdSessions, type EtcdSessionsOptions, type Resuming } from "./sessions.ts";
 import { type Guard, type Promotion, Transactions } from "./transactions.ts";
 
 /** Options of an etcd store. */
-export interface EtcdStoreOptions {
-  readonly calls: EtcdCalls;
+export interface EtcdStoreOptions extends EtcdSessionsOptions {
   /** The prefix of all keys. */
   readonly prefix: string;
-  readonly clock: Clock;
   readonly limits: LockTableLimits & { readonly lossesPerSessionMax: number };
-  /** In milliseconds. */
-  readonly times: {
-    /** How long a session is reliable after a renewal of its lease. */
-    readonly leaseMs: number;
-    /** Deadline of one call to etcd. */
-    readonly callMs: number;
-    /** Pause before the second attempt; later ones are longer. */
-    readonly restMs: number;
-  };
   /** A clock of this host that is never set: its name, and its value at monotonic zero. */
   readonly host: { readonly clock: string; readonly zeroMs: number };
-  /** Identifies this run of the daemon. */
-  readonly run: string;
-  /** Name of the daemon, for people. */
-  readonly daemon: string;
-  readonly log: Log;
   readonly emit: (effect: StoreEffect) => void;
-  /** Called when an effect was emitted outside of a turn. */
-  readonly wake: () => void;
   readonly onBroken: (error: unknown) => void;
 }
 
@@ -214,6 +196,10 @@ export class EtcdStore implements Store {
   readonly #deadlines: Heap<LocalRequest | LocalConversion | Reply | Waiter>;
   /** Requests that have waited long for their turn. They are due, too, as soon as etcd is silent. */
   readonly #undecided = new Set<LocalRequest | LocalConversion | Waiter>();
+  /** Keeps the cleanup after a dead daemon from filling the shared queue ahead of renewals. */
+  readonly #overdueCalls = new CallLimiter(SESSION_CALLS_MAX);
+  /** Set while due deadlines wait for the event loop, because they have spent the work budget. */
+  #isYielding = false;
   /** Sessions whose waits are being searched for deadlocks. */
   readonly #searching = new Set<EtcdSession>();
   /** Makes effects from the mirror's data; the last one is in `#said`. */
@@ -1887,6 +1873,7 @@ export class EtcdStore implements Store {
 
   /** Deletes a wait whose daemon should have done so, since it blocks others; again until it is gone. */
   async #deleteOverdue(known: Waiter): Promise<void> {
+    if (known.state !== "waiting" || this.#work.isClosed) return;
     const { id } = requestOf(known).session;
     const session = this.#mirror.sessions.get(id);
     const wait = this.#mirror.promotionOf(known);
@@ -2125,24 +2112,34 @@ export class EtcdStore implements Store {
   }
 
   get nextDueMs(): number {
+    if (this.#isYielding) return this.#sessions.nextDueMs;
     const silentMs = this.#undecided.size > 0 ? this.#silentMs : Infinity;
     return Math.min(this.#sessions.nextDueMs, this.#deadlines.nextMs(), silentMs);
   }
 
   tick(now: number): void {
     this.#sessions.tick(now);
+    if (this.#isYielding) return;
     if (now >= this.#silentMs) { for (const request of this.#undecided) this.#setDue(request, now); }
     const clock = runningOf(this.#options.clock);
     const endMs = clock.now() + WORK_BUDGET_MS;
     for (let due = this.#deadlines.takeDue(now); due; due = this.#deadlines.takeDue(now)) {
       if (due instanceof LockRequest || due instanceof Conversion) {
-        void this.#work.run(this.#deleteOverdue(due));
+        void this.#work.run(this.#overdueCalls.run(() => this.#deleteOverdue(due)));
       } else if ("what" in due) this.#replyDue(due, now);
       else if ("lock" in due) this.#conversionDue(due, now);
       else if (due.state === "held") this.#lockDue(due, now);
       else this.#waitDue(due, now);
-      if (clock.now() >= endMs) return;
+      if (clock.now() >= endMs) return void this.#work.run(this.#yield());
     }
+  }
+
+  /** Returning from {@link tick} is not enough to yield: every effect causes another tick in a microtask. */
+  async #yield(): Promise<void> {
+    this.#isYielding = true;
+    await this.#work.pause(0);
+    this.#isYielding = false;
+    this.#options.wake();
   }
 
   /** When etcd counts as silent, unless it answers before. */

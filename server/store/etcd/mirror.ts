@@ -23,10 +23,10 @@ import {
   Place,
   removeFrom,
   requestOf,
+  Resource,
   SessionLocks,
   type Waiter,
 } from "../../lock/request.ts";
-import { Resource } from "../../lock/resource.ts";
 import { type Cycle, findCycle } from "../../lock/wait_graph.ts";
 import { type Change, type Entry, type EtcdCalls, EtcdFault } from "./calls.ts";
 import {

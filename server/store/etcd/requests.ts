@@ -1,5 +1,5 @@
 /**
- * The requests of this daemon's own sessions, the reasons for refusing some at once, and the order in which
+ * This daemon's sessions and their requests, the reasons for refusing some at once, and the order in which
  * they are sent to etcd. `mirror.ts` has the locks and waits of the whole cluster.
  *
  * ```text
@@ -17,20 +17,124 @@
  * @module
  */
 import type { ErrorCode, Fault } from "../../../client/protocol/codes.ts";
-import type { Fenced, HeldLock, ValueBlock } from "../../../client/protocol/messages.ts";
+import type { ClientProfile, Fenced, HeldLock, ValueBlock } from "../../../client/protocol/messages.ts";
 import type { Mode } from "../../../client/protocol/modes.ts";
 import type { Timed } from "../../runtime/deadlines.ts";
 import { type LockTableLimits, refuseQueues, refuseWaits, termsOf, wallTime } from "../../lock/answers.ts";
-import type { Acquire, Command, Effect, Granted, Refused } from "../../lock/commands.ts";
+import type { Acquire, Command, Effect, Granted, Refused, SessionId } from "../../lock/commands.ts";
 import { compatible, covers } from "../../lock/mode.ts";
 import { modeAt, sortNames } from "../../lock/paths.ts";
 import { WARNING_SHARE } from "../../lock/request.ts";
 import { named } from "../../lock/slots.ts";
-import { OrderedMap } from "./background.ts";
+import type { SessionTerms } from "../store.ts";
+import { CallLimiter, OrderedMap, SESSION_CALLS_MAX } from "./background.ts";
 import type { EtcdFault } from "./calls.ts";
-import { requestId } from "./entries.ts";
+import { requestId, type SessionValue } from "./entries.ts";
 import type { Mirror } from "./mirror.ts";
-import type { EtcdSession } from "./sessions.ts";
+
+/** Share of a lease that is not used: clocks may differ, and a holder is told late. */
+const MARGIN = 0.05;
+
+/** See the diagram in `sessions.ts`. */
+export type SessionStage = "local" | "opening" | "active" | "suspended" | "over";
+
+/** One session of this daemon. */
+export class EtcdSession {
+  stage: SessionStage = "local";
+  /** Whether its client gets no more effects from here: it has disconnected, or another daemon serves it. */
+  isSilent = false;
+  /** Resolves when it is no longer OPENING, or its end is recorded: see `EtcdSessions.revokeSecret`. */
+  opened: Promise<void> | undefined;
+  /** Resolves {@link opened} of a session that was taken over. */
+  proven: (() => void) | undefined;
+  /** 0: it has none. */
+  lease = 0;
+  /** Whether other daemons may resume it: not after its end, while some of its locks are kept. */
+  isResumable = true;
+  /** The last attempt to resume it; 0: none. */
+  attempt = 0;
+  /** Tells etcd of that attempt; resolves to why that failed. */
+  record: (() => Promise<Fault | undefined>) | undefined;
+  epoch = 0;
+  /** The last epoch of a transaction whose answer was lost, and that must not be carried out later. */
+  doubtfulEpoch = -1;
+  /** Until when no other session can get its present locks, or those granted while OPENING: monotonic ms. */
+  validUntilMs = -Infinity;
+  /** Its acquires that have not ended. */
+  readonly requests = new Map<number, LocalRequest>();
+  /** The number of their names. */
+  names = 0;
+  /** Those of them that were refused. They stay until etcd has withdrawn them, and count for limits only. */
+  readonly refused = new Set<LocalRequest>();
+  /** The greatest id of its acquires. */
+  highestId = 0;
+  /** The ids of the acquires that it has brought from another daemon. Lower ones may be new to etcd. */
+  readonly restoredIds = new Set<number>();
+  /** Keys to delete as soon as etcd is reachable. */
+  readonly staleKeys = new Set<string>();
+  /** Deletes them. */
+  clean: (() => Promise<void>) | undefined;
+  /** The keys of its notes, which say why locks ended. */
+  readonly notes: string[] = [];
+  /** Resolves when all its tasks so far are done. */
+  pending: Promise<void> = Promise.resolve();
+  /** Set by `EtcdSessions.end`; resolves when etcd has ended it. */
+  ended: Promise<Fault | undefined> | undefined;
+  /** Resolves when all its reads are answered that etcd let through so far. */
+  reading: Promise<void> = Promise.resolve();
+  /** Resolves when each `releaseAll` so far has released its locks. */
+  releasingAll: Promise<void> = Promise.resolve();
+  /** Its commands that are neither answered nor wait for locks of others. */
+  readonly unanswered = new Set<Reply | LocalRequest>();
+  /** The converts among them, by their ids and by their locks: earlier commands for these come first. */
+  readonly queuedConverts = { byId: new Map<number, Set<Reply>>(), byLock: new Map<number, Set<Reply>>() };
+  /** The present conversions of its locks, by the ids of their converts. */
+  readonly converting = new Map<number, LocalConversion>();
+  /** Resolves when all its commands are answered; set while its client is held up. */
+  backlog: PromiseWithResolvers<void> | undefined;
+  /** Resolves when its {@link end} waits no longer: no more is read before. */
+  deferred: Promise<void> | undefined;
+  /** Ends it as its client has asked; set while that waits for earlier commands. */
+  end: (() => void) | undefined;
+  /** Those of its waits that are being granted. */
+  readonly promoting = new Set<string>();
+  /** Counts its conversions within an epoch. */
+  conversions = 0;
+  /** Acquires have their own limit, so that the session's renewals and releases do not wait behind them. */
+  readonly acquireCalls = new CallLimiter(SESSION_CALLS_MAX);
+  readonly otherCalls = new CallLimiter(SESSION_CALLS_MAX);
+  /** How many of those other calls have not been sent yet. */
+  queuedCalls = 0;
+
+  constructor(
+    readonly id: SessionId,
+    readonly client: ClientProfile | undefined,
+    readonly terms: SessionTerms & Pick<SessionValue, "sinceMs" | "leaseMs">,
+  ) {}
+
+  /** What its use of shared resources counts for. */
+  get account(): string {
+    return this.terms.account ?? this.id;
+  }
+
+  /** Returns until when its lease is reliable, if that was alive at `sentMs`. */
+  reliedUntil(sentMs: number): number {
+    return sentMs + this.terms.leaseMs * (1 - MARGIN);
+  }
+
+  /**
+   * Returns the number of names for which it waits, as far as known; only for requests with lower ids than
+   * `before`.
+   */
+  waits(before: number): number {
+    let count = 0;
+    for (const { id, state, places, conversion } of this.requests.values()) {
+      if (id < before && (state === "waiting" || state === "asking")) count += places.length;
+      if (conversion && conversion.request < before) count++;
+    }
+    return count;
+  }
+}
 
 /** One name of a request. */
 export interface LocalPlace {

@@ -24,9 +24,10 @@ import type { Fault } from "../../../client/protocol/codes.ts";
 import type { ClientProfile } from "../../../client/protocol/messages.ts";
 import type { Clock } from "../../runtime/clock.ts";
 import { Heap, type Timed } from "../../runtime/deadlines.ts";
+import type { Log } from "../../runtime/log.ts";
 import type { SessionId } from "../../lock/commands.ts";
 import { overtaken, type SessionTerms } from "../store.ts";
-import { type BackgroundWork, batched, CallLimiter, CALLS_MAX, SESSION_CALLS_MAX } from "./background.ts";
+import { type BackgroundWork, batched, CallLimiter, CALLS_MAX } from "./background.ts";
 import {
   type EtcdCalls,
   EtcdFault,
@@ -40,116 +41,34 @@ import {
   unchanged,
 } from "./calls.ts";
 import { type Layout, parseSession, type SessionValue } from "./entries.ts";
-import type { EtcdStoreOptions } from "./etcd_store.ts";
-import type { LocalConversion, LocalRequest, Reply } from "./requests.ts";
+import { EtcdSession, type SessionStage } from "./requests.ts";
 import type { Guard } from "./transactions.ts";
 
 /** Time limit for the answer to every command, even when etcd is silent, in milliseconds. */
 export const ANSWER_MS = 5_000;
-/** Share of a lease that is not used: clocks may differ, and a holder is told late. */
-const MARGIN = 0.05;
 /** Upper limit of the random ids of leases: the greatest safe integer of JavaScript. */
 const LEASE_ID_MAX = Number.MAX_SAFE_INTEGER;
 
-/** See the diagram above. */
-export type SessionStage = "local" | "opening" | "active" | "suspended" | "over";
-
-/** One session of this daemon. */
-export class EtcdSession {
-  stage: SessionStage = "local";
-  /** Whether its client gets no more effects from here: it has disconnected, or another daemon serves it. */
-  isSilent = false;
-  /** Resolves when it is no longer OPENING, or its end is recorded: see {@link EtcdSessions.revokeSecret}. */
-  opened: Promise<void> | undefined;
-  /** Resolves {@link opened} of a session that was taken over. */
-  proven: (() => void) | undefined;
-  /** 0: it has none. */
-  lease = 0;
-  /** Whether other daemons may resume it: not after its end, while some of its locks are kept. */
-  isResumable = true;
-  /** The last attempt to resume it; 0: none. */
-  attempt = 0;
-  /** Tells etcd of that attempt; resolves to why that failed. */
-  record: (() => Promise<Fault | undefined>) | undefined;
-  epoch = 0;
-  /** The last epoch of a transaction whose answer was lost, and that must not be carried out later. */
-  doubtfulEpoch = -1;
-  /** Until when no other session can get its present locks, or those granted while OPENING: monotonic ms. */
-  validUntilMs = -Infinity;
-  /** Its acquires that have not ended. */
-  readonly requests = new Map<number, LocalRequest>();
-  /** The number of their names. */
-  names = 0;
-  /** Those of them that were refused. They stay until etcd has withdrawn them, and count for limits only. */
-  readonly refused = new Set<LocalRequest>();
-  /** The greatest id of its acquires. */
-  highestId = 0;
-  /** The ids of the acquires that it has brought from another daemon. Lower ones may be new to etcd. */
-  readonly restoredIds = new Set<number>();
-  /** Keys to delete as soon as etcd is reachable. */
-  readonly staleKeys = new Set<string>();
-  /** Deletes them. */
-  clean: (() => Promise<void>) | undefined;
-  /** The keys of its notes, which say why locks ended. */
-  readonly notes: string[] = [];
-  /** Resolves when all its tasks so far are done. */
-  pending: Promise<void> = Promise.resolve();
-  /** Set by {@link EtcdSessions.end}; resolves when etcd has ended it. */
-  ended: Promise<Fault | undefined> | undefined;
-  /** Resolves when all its reads are answered that etcd let through so far. */
-  reading: Promise<void> = Promise.resolve();
-  /** Resolves when each `releaseAll` so far has released its locks. */
-  releasingAll: Promise<void> = Promise.resolve();
-  /** Its commands that are neither answered nor wait for locks of others. */
-  readonly unanswered = new Set<Reply | LocalRequest>();
-  /** The converts among them, by their ids and by their locks: earlier commands for these come first. */
-  readonly queuedConverts = { byId: new Map<number, Set<Reply>>(), byLock: new Map<number, Set<Reply>>() };
-  /** The present conversions of its locks, by the ids of their converts. */
-  readonly converting = new Map<number, LocalConversion>();
-  /** Resolves when all its commands are answered; set while its client is held up. */
-  backlog: PromiseWithResolvers<void> | undefined;
-  /** Resolves when its {@link end} waits no longer: no more is read before. */
-  deferred: Promise<void> | undefined;
-  /** Ends it as its client has asked; set while that waits for earlier commands. */
-  end: (() => void) | undefined;
-  /** Those of its waits that are being granted. */
-  readonly promoting = new Set<string>();
-  /** Counts its conversions within an epoch. */
-  conversions = 0;
-  /** Acquires have their own limit, so that the session's renewals and releases do not wait behind them. */
-  readonly acquireCalls = new CallLimiter(SESSION_CALLS_MAX);
-  readonly otherCalls = new CallLimiter(SESSION_CALLS_MAX);
-  /** How many of those other calls have not been sent yet. */
-  queuedCalls = 0;
-
-  constructor(
-    readonly id: SessionId,
-    readonly client: ClientProfile | undefined,
-    readonly terms: SessionTerms & Pick<SessionValue, "sinceMs" | "leaseMs">,
-  ) {}
-
-  /** What its use of shared resources counts for. */
-  get account(): string {
-    return this.terms.account ?? this.id;
-  }
-
-  /** Returns until when its lease is reliable, if that was alive at `sentMs`. */
-  reliedUntil(sentMs: number): number {
-    return sentMs + this.terms.leaseMs * (1 - MARGIN);
-  }
-
-  /**
-   * Returns the number of names for which it waits, as far as known; only for requests with lower ids than
-   * `before`.
-   */
-  waits(before: number): number {
-    let count = 0;
-    for (const { id, state, places, conversion } of this.requests.values()) {
-      if (id < before && (state === "waiting" || state === "asking")) count += places.length;
-      if (conversion && conversion.request < before) count++;
-    }
-    return count;
-  }
+/** Options of {@link EtcdSessions}. */
+export interface EtcdSessionsOptions {
+  readonly calls: EtcdCalls;
+  readonly clock: Clock;
+  /** In milliseconds. */
+  readonly times: {
+    /** How long a session is reliable after a renewal of its lease. */
+    readonly leaseMs: number;
+    /** Deadline of one call to etcd. */
+    readonly callMs: number;
+    /** Pause before the second attempt; later ones are longer. */
+    readonly restMs: number;
+  };
+  /** Identifies this run of the daemon. */
+  readonly run: string;
+  /** Name of the daemon, for people. */
+  readonly daemon: string;
+  readonly log: Log;
+  /** Called when an effect was emitted outside of a turn. */
+  readonly wake: () => void;
 }
 
 /** Listens to changes of sessions. */
@@ -201,11 +120,13 @@ export class EtcdSessions {
   denied: EtcdFault | undefined;
   /** Why the last call was refused, if that may pass by itself, as overload does. */
   #overload: EtcdFault | undefined;
-  readonly #options: EtcdStoreOptions;
+  readonly #options: EtcdSessionsOptions;
   readonly #layout: Layout;
   readonly #work: BackgroundWork;
   readonly #listener: SessionsListener;
   readonly #limiter = new CallLimiter(CALLS_MAX);
+  /** Keeps the resumes of a reconnect storm from filling the shared queue ahead of renewals. */
+  readonly #resumes = new CallLimiter(CALLS_MAX / 2);
   readonly #leases: LeaseRenewal;
   /** Those that have ended here, and not yet in etcd. */
   readonly #ending = new Set<SessionId>();
@@ -216,7 +137,7 @@ export class EtcdSessions {
   #checkDueMs = Infinity;
 
   constructor(
-    options: EtcdStoreOptions,
+    options: EtcdSessionsOptions,
     { layout, work, listener }: {
       readonly layout: Layout;
       readonly work: BackgroundWork;
@@ -631,7 +552,7 @@ export class EtcdSessions {
     const read = () => calls.list({ key, end: `${key}\0`, limit: 1 });
     for (let attempt = 0; clock.now() < endsMs && !this.#work.isClosed; attempt++) {
       try {
-        const [found] = (await this.#limiter.run(read)).entries;
+        const [found] = (await this.#resumes.run(() => this.#limiter.run(read))).entries;
         const value = parseSession(found?.value);
         const isProven = client.isProven(value?.digest ?? "", value?.subject ?? "");
         if (!found || value?.digest === undefined || !isProven || !client.isWanted()) return undefined;

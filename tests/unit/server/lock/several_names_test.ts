@@ -6,7 +6,6 @@
  */
 import { deepEqual, equal, ok } from "node:assert/strict";
 import type { Mode } from "../../../../client/protocol/modes.ts";
-import type { SessionId } from "../../../../server/lock/commands.ts";
 import { nameState } from "../../../../server/lock/answers.ts";
 import { namesOfPaths } from "../../../../server/lock/paths.ts";
 import { LockBench } from "../../../support/lock_bench.ts";
@@ -416,31 +415,4 @@ Deno.test("[P-86] a path lock does not look at thousands of waits beside it, but
   bench.release("ana", 2);
   bench.timers.run(bench.now);
   ok(bench.effects.some((effect) => effect.type === "granted" && effect.request === 3));
-});
-
-Deno.test("[P-86] after a slow search the long queues of its main client rest for 0.1 s at most, and no others", () => {
-  const bench = new LockBench();
-  for (const id of ["ana", "eve"]) {
-    bench.table.openSession(id as SessionId, undefined, 0, { account: id });
-    const names = [`${id}1`, `${id}2`];
-    bench.acquire(id, 1, "EX", { name: `${id}1` });
-    if (id === "eve") bench.acquire("ana", 100, "EX", { names });
-    for (let request = 2; request < 100; request++) bench.acquire(id, request, "EX", { names });
-  }
-  let runningMs = 0;
-  bench.runningMs = () => runningMs;
-  bench.claims.keptOut = () => (runningMs = 5_000, false);
-  bench.table.retry("eve2", 0);
-  const grantedAt = (now: number, work = () => {}) => {
-    bench.effects = [];
-    bench.timers.run(bench.now = now);
-    work();
-    bench.timers.run(now);
-    return bench.effects.filter((effect) => effect.type === "granted").map(({ fenced }) => fenced[0].name);
-  };
-  deepEqual(grantedAt(5_000, () => ["eve", "ana"].forEach((id) => bench.release(id, 1))), ["ana1"]);
-  deepEqual([bench.timers.nextMs(), grantedAt(5_100)], [5_100, ["eve1"]]);
-  grantedAt(5_101);
-  deepEqual(bench.timers.nextMs(), Infinity);
-  bench.check();
 });

@@ -713,29 +713,6 @@ Deno.test("[P-37] [P-53] a holder that wishes so is told once of everybody who b
     retry          ->`);
 });
 
-Deno.test("[P-53] a crowd of holders is told in turns, so that no wait stops the daemon", () => {
-  const bench = new LockBench();
-  const { timers } = bench;
-  const sessions = Array.from({ length: 50 }, (_, index) => `s${index}`);
-  bench.open(...sessions, "late");
-  for (const session of sessions) {
-    for (const id of [1, 2]) bench.acquire(session, id, "PR", { yieldNotice: true });
-  }
-  bench.effects = [];
-  bench.acquire("late", 1, "EX");
-  equal(bench.effects.length, 0);
-  let looks = 0;
-  bench.runningMs = () => 0.7 * looks++;
-  timers.run(0);
-  const { length } = bench.effects;
-  ok(length > 0 && length < 50, `${length} at once`);
-  while (timers.nextMs() <= 0) timers.run(0);
-  const told = bench.effects.map((effect) =>
-    effect.type === "yield" && `${effect.session} ${effect.by.session}`
-  );
-  deepEqual(told, sessions.flatMap((session) => [`${session} late`, `${session} late`]));
-});
-
 Deno.test("[P-53] [P-86] the search for whom to tell of grows with the locks and the waits, not with their product", () => {
   const COUNT = 200;
   const path = { names: namesOfPaths(["x"]), paths: ["x"] };

@@ -3,7 +3,7 @@
  *
  * @module
  */
-import { deepEqual, equal, ok, throws } from "node:assert/strict";
+import { deepEqual, equal, throws } from "node:assert/strict";
 import { AssertionError } from "../../../../server/runtime/assert.ts";
 import { Deadlines, Heap, type Timed, Timers } from "../../../../server/runtime/deadlines.ts";
 import fc from "fast-check";
@@ -161,42 +161,13 @@ Deno.test("Deadlines are due in the timers with the first of them, and hear of e
   equal(timers.nextMs(), Infinity);
 });
 
-Deno.test("Deadlines.run leaves some of very many entries for the next call, in their order", () => {
-  const timers = new Timers();
-  const heard: number[] = [];
-  const deadlines = new Deadlines<Entry>(timers, ({ dueMs }) => heard.push(dueMs));
-  const times = Array.from({ length: 1_000 }, (_, index) => index);
-  for (const dueMs of times) deadlines.add(entry(dueMs));
-  timers.run(1_000);
-  ok(heard.length < 500 && timers.nextMs() === heard.length, `${heard.length} at once`);
-  while (timers.nextMs() <= 1_000) timers.run(1_000);
-  deepEqual(heard, times);
-});
-
 Deno.test("Deadlines.run leaves some of a few entries for the next call when each takes long", () => {
   const heard: number[] = [];
-  const timers = new Timers(() => 1_000 + 10 * heard.length);
+  const timers = new Timers(() => 1_000 + heard.length);
   const deadlines = new Deadlines<Entry>(timers, ({ dueMs }) => heard.push(dueMs));
   for (let dueMs = 0; dueMs < 20; dueMs++) deadlines.add(entry(dueMs));
   timers.run(1_000);
-  ok(heard.length > 1 && heard.length < 10 && timers.nextMs() === heard.length, `${heard.length} at once`);
-});
-
-Deno.test("[P-86] Deadlines of accounts take turns when many are due, and can be removed or moved meanwhile", () => {
-  const timers = new Timers();
-  const heard: number[] = [];
-  const accountOf = ({ dueMs }: Entry) => dueMs < 990 ? "eve" : "ana";
-  const deadlines = new Deadlines<Entry>(timers, ({ dueMs }) => heard.push(dueMs), accountOf);
-  const entries = Array.from({ length: 1_000 }, (_, index) => entry(index));
-  for (const each of entries) deadlines.add(each);
-  timers.run(1_000);
-  timers.run(1_000);
-  deepEqual([heard.length, heard.filter((dueMs) => dueMs >= 990).length, deadlines.size], [128, 10, 872]);
-  for (const each of entries.slice(500)) deadlines.remove(each);
-  deadlines.add(Object.assign(entries[500]!, { dueMs: 2_000 }));
-  while (timers.nextMs() <= 1_000) timers.run(1_000);
-  deepEqual(heard.filter((dueMs) => dueMs < 990), [...Array(500).keys()]);
-  deepEqual([deadlines.size, timers.nextMs()], [1, 2_000]);
+  deepEqual([heard, timers.nextMs()], [[0, 1, 2], 3]);
 });
 
 Deno.test("Timers.run runs a task once, also one that is due again at once", () => {

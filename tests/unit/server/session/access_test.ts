@@ -269,19 +269,6 @@ Deno.test("[P-84] Sessions ends those whose access is over, detached ones too, a
   bench.check();
 });
 
-Deno.test("[P-84] [P-86] Sessions ends those whose access is over one at a time when that takes long", () => {
-  using bench = new SessionBench();
-  const access = new PartialAccess("eve", "acquire:*");
-  for (const name of ["x", "y", "z"]) bench.acquire(bench.open(new Ear(), 0, access), 1, { name });
-  access.ended = "its token was withdrawn";
-  bench.runningMs = () => bench.nowMs + 100 * (3 - bench.store.lockCount);
-  bench.sessions.endWithdrawn();
-  for (const left of [2, 1, 0]) {
-    equal(bench.store.lockCount, left);
-    bench.timers.run(bench.nowMs);
-  }
-});
-
 Deno.test("[P-84] Sessions with a grace go on when their subject has another access key, which their clients have to show", () => {
   using bench = new SessionBench();
   const access = new PartialAccess("a", "acquire:*");

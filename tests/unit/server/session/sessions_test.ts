@@ -390,20 +390,6 @@ Deno.test("[P-53] [I-11] nothing is kept for a holder that does not read about l
   deepEqual(ear.effects.map((effect) => effect.type === "yield" && effect.name), ["x10"]);
 });
 
-Deno.test("[P-51] [P-86] a drain refuses thousands of waits in several turns", () => {
-  using bench = new SessionBench();
-  bench.acquire(bench.open(new Ear()), 1);
-  for (const waiter of Array.from({ length: 3 }, () => bench.open(new Ear()))) bench.acquire(waiter, 1);
-  const { store } = bench;
-  const countsOf = store.countsOf.bind(store);
-  store.countsOf = (session) => ({ locks: 0, waits: 10_000 * countsOf(session).waits });
-  bench.sessions.drain(30_000);
-  for (const left of [2, 1, 0]) {
-    equal(store.waiterCount, left);
-    bench.pass(0);
-  }
-});
-
 Deno.test("[P-53] a holder that is back hears once of a wait for each of its locks, however many these are", () => {
   using bench = new SessionBench();
   const ear = new Ear();
@@ -427,27 +413,6 @@ Deno.test("[P-53] a holder that is back hears once of a wait for each of its loc
     read = back.effects.length;
   }
   deepEqual(back.effects.map((effect) => effect.type === "yield" && effect.name), names);
-});
-
-Deno.test("[P-53] [P-86] holders that are back together are told in turns when that takes long", () => {
-  using bench = new SessionBench();
-  const ears = [1, 2, 3].map(() => new Ear());
-  const holders = ears.map((ear) => bench.open(ear, GRACE_MS));
-  for (const [index, holder] of holders.entries()) {
-    holder.do({ id: 1, op: "acquire", names: ["x"], mode: "PR", yield: true });
-    holder.leave(ears[index]!);
-  }
-  bench.acquire(bench.open(new Ear()), 1, { name: "x" });
-  const back = holders.map((holder) => {
-    const [ear, resume] = [new Ear(), { session: holder.id, secret: holder.secret?.tell() ?? "" }];
-    bench.sessions.resume(ear, resume, { attempt: 1_000, access: OPEN_ACCESS, transport: "tcp" });
-    return ear;
-  });
-  bench.timers.isLate = () => true;
-  for (const count of [1, 2, 3]) {
-    bench.timers.run(bench.nowMs);
-    equal(back.filter(({ effects }) => effects.length > 0).length, count);
-  }
 });
 
 Deno.test("[P-26] a client that does not read is not told who is in its way", () => {

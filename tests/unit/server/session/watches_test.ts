@@ -6,16 +6,9 @@
 import { Timers } from "../../../../server/runtime/deadlines.ts";
 import fc from "fast-check";
 // Watches of sessions that come, go and are resumed. The clock is a number.
-import { deepEqual, equal, ok } from "node:assert/strict";
+import { deepEqual, equal } from "node:assert/strict";
 import { type Access, OPEN_ACCESS } from "../../../../server/session/access.ts";
-import {
-  CATCH_UP_INTERVAL_MS,
-  EARLY_LOOKS_MAX,
-  ROUND_LOOKS_MAX,
-  UNTOLD_MAX,
-  type WatchEffect,
-  Watches,
-} from "../../../../server/session/watches.ts";
+import { CATCH_UP_INTERVAL_MS, type WatchEffect, Watches } from "../../../../server/session/watches.ts";
 import type { Happening, SessionId } from "../../../../server/store/store.ts";
 import { Ear, SessionBench } from "../../../support/session_bench.ts";
 
@@ -26,7 +19,7 @@ const B = "b" as SessionId;
 /** Watches that keep what they told, in words. */
 class Bench {
   readonly unsent = new Map<SessionId, number>();
-  readonly accesses = new Map<SessionId, Pick<Access, "keyId" | "allows"> & { account?: string }>();
+  readonly accesses = new Map<SessionId, Pick<Access, "allows">>();
   readonly said: string[] = [];
   readonly listens: boolean[] = [];
   readonly timers = new Timers();
@@ -38,7 +31,7 @@ class Bench {
       limits: { watchesPerSessionMax, outputBytesMax: OUTPUT_BYTES_MAX },
       tell: (effect) => effect.type !== "yield" && this.said.push(inWords(effect)),
       unsentBytes: (session) => this.unsent.get(session) ?? 0,
-      accessOf: (session) => ({ account: "all", ...this.accesses.get(session) ?? OPEN_ACCESS }),
+      accessOf: (session) => this.accesses.get(session) ?? OPEN_ACCESS,
       tellOfWaiters: () => {},
       store: { holdingOf: () => undefined, locksOf: () => 0 },
       listen: (isWanted) => this.listens.push(isWanted),
@@ -208,34 +201,6 @@ Deno.test("Watches tells nothing of a watch that ended while it was behind", () 
   deepEqual(bench.said, []);
 });
 
-Deno.test("[P-87] Watches tells a crowd in pieces, between which others have their turn", () => {
-  const bench = new Bench();
-  const { timers, watches } = bench;
-  const crowd = Array.from({ length: 500 }, (_, index) => `s${index}:` as SessionId);
-  for (const session of crowd) for (let id = 1; id <= 16; id++) watches.begin(session, id, "");
-  bench.take();
-  watches.happened(happening("x"), 0);
-  deepEqual(bench.said, [], "nothing is told in the turn of whoever locks");
-  const pieces: number[] = [];
-  let count = 0;
-  for (let now = 0; timers.nextMs() <= now; now++) {
-    timers.run(now);
-    const told = bench.take();
-    count += told.length;
-    pieces.push(new Set(told.map((word) => word.split(":")[0])).size);
-    // What happens meanwhile is told to all in the next round, with all else.
-    if (now < 5) watches.happened(happening("y"), now);
-  }
-  ok(Math.max(...pieces) <= 40, `sessions that were told something in one piece: ${pieces}`);
-  ok(timers.nextMs() > pieces.length, "the watches rest for as long as that took");
-  for (let now = timers.nextMs(); timers.nextMs() <= now; now++) timers.run(now);
-  const seqs = new Map<string, number>();
-  equal(count + bench.said.length, 500 * 16 * 6);
-  for (const word of bench.take()) seqs.set(word.split(" ")[0] ?? "", Number(/#(\d+)/.exec(word)?.[1]));
-  ok([...seqs.values()].every((seq) => seq === 6));
-  watches.checkInvariants();
-});
-
 Deno.test("[P-87] Watches tells a session all that happened before anything else is said to it", () => {
   const bench = new Bench();
   const { timers, watches } = bench;
@@ -243,32 +208,13 @@ Deno.test("[P-87] Watches tells a session all that happened before anything else
   watches.begin(B, 1, "");
   bench.take();
   watches.happened(happening("x"), 0);
-  watches.tellAll(A);
-  deepEqual(bench.take(), ["a1 #1 x"]);
+  deepEqual(bench.take(), ["a1 #1 x", "b1 #1 x"]);
   watches.begin(A, 2, "x");
   watches.happened(happening("xy"), 0);
   watches.end(A, 2);
-  deepEqual(bench.take(), ["a2 watching", "a1 #2 xy", "a2 #1 xy"]);
+  deepEqual(bench.take(), ["a2 watching", "a1 #2 xy", "b1 #2 xy", "a2 #1 xy"]);
   timers.run(0);
-  deepEqual(bench.take(), ["b1 #1 x", "b1 #2 xy"]);
-});
-
-Deno.test("[P-87] [P-62] Watches lets sessions fall behind when one turn has answers for too many", () => {
-  const bench = new Bench();
-  const { timers, watches } = bench;
-  const crowd = Array.from({ length: 100 }, (_, index) => `s${index}:` as SessionId);
-  for (const session of crowd) watches.begin(session, 1, "x");
-  const events = EARLY_LOOKS_MAX / 10;
-  for (let count = 0; count < events; count++) watches.happened(happening("x"), 0);
-  bench.take();
-  for (const session of crowd) watches.tellAll(session);
-  equal(bench.take().length, 11 * events);
-  while (timers.nextMs() !== Infinity) timers.run(timers.nextMs());
-  deepEqual(bench.take(), crowd.slice(11).map((session) => `${session}1 #1 resync`));
-  watches.happened(happening("x"), 100);
-  for (const session of crowd) watches.tellAll(session);
-  equal(bench.take().filter((word) => word.endsWith(" x")).length, crowd.length);
-  watches.checkInvariants();
+  deepEqual(bench.take(), []);
 });
 
 Deno.test("[P-55] Watches finds the watches of a name among any that come and go", () => {
@@ -292,44 +238,6 @@ Deno.test("[P-55] Watches finds the watches of a name among any that come and go
       deepEqual(bench.take().map((word) => `${word.split(":")[0]}:`).sort(), wanted.sort());
     }
   }));
-});
-
-Deno.test("[P-62] Watches keeps no more than so much for those who are still to be told", () => {
-  const bench = new Bench();
-  const { timers, watches } = bench;
-  watches.begin(A, 1, "");
-  watches.begin(A, 2, "other");
-  bench.take();
-  for (let count = 0; count <= UNTOLD_MAX; count++) watches.happened(happening("x"), 5);
-  watches.happened(happening("other"), 5);
-  watches.checkInvariants();
-  timers.run(5);
-  deepEqual(bench.take(), []);
-  timers.run(timers.nextMs());
-  deepEqual(bench.take(), ["a1 #1 resync", "a2 #1 resync"]);
-  watches.checkInvariants();
-});
-
-Deno.test("[P-87] [P-82] an event that is dropped costs one check for all watches of an access key", () => {
-  const bench = new Bench();
-  const { watches, timers } = bench;
-  let checks = 0;
-  const begin = (session: string) => {
-    const allows = (_right: string, name: string) => ++checks > 0 && name.startsWith("eve/");
-    bench.accesses.set(session as SessionId, { keyId: "eve", allows });
-    watches.begin(session as SessionId, 1, "");
-  };
-  for (let index = 0; index < 20; index++) begin(`s${index}`);
-  for (let count = 0; count < UNTOLD_MAX + 100; count++) watches.happened(happening("secret"), 0);
-  equal(checks, 100);
-  begin("late");
-  watches.end("s0" as SessionId, 1);
-  bench.take();
-  watches.happened(happening("eve/a"), 0);
-  while (timers.nextMs() !== Infinity) timers.run(timers.nextMs());
-  watches.checkInvariants();
-  const resyncs = bench.take();
-  deepEqual([resyncs.length, resyncs.at(0), resyncs.at(-1)], [20, "s11 #1 resync", "late1 #1 resync"]);
 });
 
 Deno.test("Watches keeps its lists straight, and every sequence without a gap", () => {
@@ -443,59 +351,16 @@ Deno.test("[P-31] a cancel ends a watch, and a request of the same id all the sa
   deepEqual(ear.heard, ["watching", "granted", "cancelled", "watching", "cancelled", "cancelled"]);
 });
 
-Deno.test("[P-87] watches that have missed events are told so in turns when that takes long", () => {
+Deno.test("[P-82] a slow watch gets no resync for a name that it may not read", () => {
   const bench = new Bench();
-  for (const session of [A, B]) bench.watches.begin(session, 1, "x");
+  bench.accesses.set(A, { allows: (_right, name) => name !== "secret" });
+  for (const session of [A, B]) {
+    bench.watches.begin(session, 1, "");
+    bench.unsent.set(session, OUTPUT_BYTES_MAX);
+  }
   bench.take();
-  bench.watches.missed(0);
-  bench.timers.isLate = () => true;
-  for (const count of [1, 1, 0]) {
-    bench.timers.run(CATCH_UP_INTERVAL_MS);
-    equal(bench.take().length, count);
-  }
-});
-
-/** Lets 2,000 sessions of eve watch; counts the ticks until another one is told an event after 5,000. */
-function ticksBehindEve(
-  prefixes: readonly string[],
-  rights = OPEN_ACCESS,
-): { ticks: number; said: string[] } {
-  const bench = new Bench();
-  for (let index = 0; index < 2_000; index++) {
-    const session = `eve${index}-` as SessionId;
-    bench.accesses.set(session, { ...rights, account: "eve" });
-    for (const [id, prefix] of prefixes.entries()) bench.watches.begin(session, id, prefix);
-  }
-  bench.watches.begin(B, 1, "eve/");
-  bench.accesses.set(B, { allows: () => false });
-  bench.watches.begin(A, 1, "ana");
-  bench.take();
-  for (const name of ["eve/one", ...Array(5_000).fill("eve/many"), "ana"]) {
-    bench.watches.happened(happening(name), 0);
-  }
-  let ticks = 0;
-  for (; bench.said.at(-1) !== "a1 #1 ana" && ticks < 1_000; ticks++) bench.timers.run(0);
+  bench.happen("secret");
+  bench.unsent.clear();
   bench.timers.run(CATCH_UP_INTERVAL_MS);
-  return { ticks, said: bench.said };
-}
-
-Deno.test("[P-87] Watches spends no time on events that a watch is not told", () => {
-  const unreadable = {
-    ...OPEN_ACCESS,
-    keyId: "eve",
-    allows: (_: string, name: string) => name === "eve/one",
-  };
-  for (
-    const { ticks, said } of [ticksBehindEve(["eve/one", "eve/many2"]), ticksBehindEve([""], unreadable)]
-  ) {
-    ok(ticks < 100, `${ticks} ticks`);
-    deepEqual([said.length, said.some((word) => word.endsWith("resync"))], [2_001, false]);
-  }
-});
-
-Deno.test("[P-87] Watches lets those of one account fall behind, rather than keep another one waiting", () => {
-  const { ticks, said } = ticksBehindEve(["eve/many"]);
-  ok(ticks <= ROUND_LOOKS_MAX / 5_000 + 100, `${ticks} ticks`);
-  const told = said.filter((word) => /^eve.* (#5000 eve\/many|#1 resync)$/.test(word));
-  equal(told.length, 2_000, "each has heard all, or that it has missed some");
+  deepEqual(bench.take(), ["b1 #1 resync"]);
 });

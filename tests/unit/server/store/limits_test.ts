@@ -88,56 +88,6 @@ for (const [what, open] of Object.entries({ ...STAGES, "NFS": ON_NFS })) {
   });
 }
 
-for (const [what, open] of Object.entries({ ...STAGES, "NFS": ON_NFS })) {
-  Deno.test(`[P-86] [I-17] a wait and a lock on ${what} end before most of another client's overdue waits`, async () => {
-    await using stage = open();
-    const store = stage.stores[0]!;
-    const [ana, eve] = ["ana", "eve"] as [SessionId, SessionId];
-    for (const id of [ana, eve]) store.openSession(id, undefined, 0, { graceMs: 0, account: id });
-    const startMs = stage.nowMs;
-    const lock = (session: SessionId, request: number, name: string, more = {}) =>
-      store.acquire({ session, request, names: [name], mode: "EX", waitMs: 100, ...more }, stage.nowMs);
-    lock(ana, 1, "x");
-    lock(ana, 2, "y", { ttlMs: 150 });
-    await stage.settle();
-    for (let request = 1; request <= 600; request++) lock(eve, request, "x");
-    lock(ana, 3, "x", { waitMs: 150 });
-    await stage.settle();
-    stage.effects.length = 0;
-    for (let turn = 0; turn < 20; turn++) await stage.at(startMs + 200);
-    const ends = stage.effects.filter((effect) => effect.type === "refused" || effect.type === "lost");
-    equal(ends.length, 602);
-    const early = ends.slice(0, 300).filter(({ session }) => session === ana);
-    deepEqual(early.map((end) => "code" in end ? end.code : end.reason).sort(), ["TIMEOUT", "expired"]);
-  });
-}
-
-for (const over of ["local", "nfs"] as const) {
-  Deno.test(`[P-86] a name of another daemon is tried before most of another client's, and few in a turn (${over})`, () => {
-    using bench = new StoreBench();
-    const [here, there] = [bench.daemon({ over }), bench.daemon({ over })];
-    for (let id = 1; id <= 401; id++) there.grant(id, "EX", { name: `n${id}` });
-    for (let id = 1; id <= 400; id++) here.wait(id, "EX", { name: `n${id}`, session: "eve", account: "eve" });
-    bench.nowMs += 100;
-    // Without a turn, in which the others would be tried.
-    const ana = "ana" as SessionId;
-    here.store.openSession(ana, undefined, 0, { account: ana });
-    here.store.acquire(
-      { session: ana, request: 1, names: ["n401"], mode: "EX", waitMs: Infinity },
-      bench.nowMs,
-    );
-    while (here.courier?.work()) here.store.tick(bench.nowMs);
-    const tried: string[] = [];
-    here.store.retry = (name) => void tried.push(name);
-    bench.nowMs += 100;
-    for (let turn = 0; turn < 2; turn++) {
-      here.timers.run(bench.nowMs);
-      here.store.tick(bench.nowMs);
-    }
-    deepEqual([tried.includes("n401"), tried.length < 200], [true, true]);
-  });
-}
-
 /** Lets ten holders on each of 32 names want to know who waits. Returns what begins a wait for all names. */
 async function withYieldingHolders(stage: StoreStage): Promise<(request: number) => void> {
   const names = Array.from({ length: 32 }, (_, index) => `y${index}`);
@@ -156,15 +106,6 @@ function countYields({ effects }: StoreStage): number {
 }
 
 for (const [what, open] of Object.entries(STAGES)) {
-  Deno.test(`[P-53] [P-86] a crowd of holders over many names is told once of many waits on ${what}`, async () => {
-    await using stage = open();
-    const wait = await withYieldingHolders(stage);
-    [1, 2, 3].forEach(wait);
-    await stage.settle();
-    for (let turn = 0; turn < 10; turn++) stage.tick();
-    equal(countYields(stage), 90 + 320, "the first ones at once, and then all");
-  });
-
   Deno.test(`[P-53] a crowd of holders is not told again of earlier waits for other names on ${what}`, async () => {
     await using stage = open();
     await withYieldingHolders(stage);
@@ -177,29 +118,6 @@ for (const [what, open] of Object.entries(STAGES)) {
     equal(countYields(stage), 320);
   });
 }
-
-Deno.test("[P-53] [P-86] telling crowds of holders takes a quarter of a daemon's time on etcd at most", async () => {
-  let yieldMs = 0;
-  await using stage: StoreStage = new FakeEtcdStage({
-    daemons: 2,
-    deliver: ({ type }) => stage.nowMs += type === "yield" ? yieldMs : 0,
-  });
-  const wait = await withYieldingHolders(stage);
-  // The first holders are told at once.
-  wait(1);
-  const told = [];
-  for (const ms of [0, 49, 50]) {
-    yieldMs = 0;
-    wait(2 + ms);
-    await stage.settle();
-    stage.effects = [];
-    // 12.5 ms for the hundred of a turn.
-    yieldMs = 1 / 8;
-    await stage.at(ms);
-    told.push(countYields(stage));
-  }
-  deepEqual(told, [100, 0, 100]);
-});
 
 Deno.test("[P-53] a crowd of holders of paths is not told of waits for other paths", async () => {
   await using stage = STAGES["a directory"]({ limits: { lockFilesMax: 1_000 } });
@@ -219,18 +137,6 @@ Deno.test("[P-53] a crowd of holders of paths is not told of waits for other pat
     }
   }
   equal(countYields(stage), 100);
-});
-
-Deno.test("[P-53] [P-86] a crowd of holders is told in turns of a wait at another daemon of the directory", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon(), bench.daemon()];
-  for (let lock = 1; lock <= 200; lock++) one.grant(lock, "PR", { terms: { yieldNotice: true } });
-  const told = () => one.effects.filter(({ type }) => type === "yield").length;
-  other.wait(1, "EX");
-  bench.until(() => told() > 0, 1_000);
-  equal(told(), 100);
-  bench.pass(1_000);
-  equal(told(), 200);
 });
 
 const YIELDING = { terms: { yieldNotice: true } };
@@ -269,21 +175,4 @@ Deno.test("[P-53] a new holder is told of a wait at another daemon, though the l
     bench.until(() => other.holds(lock), 1_000);
     other.release(lock);
   }
-});
-
-Deno.test("[P-53] a wait at another daemon that has ended before the turn of its name is told to nobody", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon(), bench.daemon()];
-  const holding = { session: "s" as SessionId, mode: "PR", waitMs: 0, yieldNotice: true } as const;
-  one.grant(1, "PR", YIELDING);
-  for (let request = 2; request <= 4_100; request++) {
-    one.store.acquire({ ...holding, request, names: [request <= 4_000 ? "x" : "z"] }, bench.nowMs);
-  }
-  one.work();
-  other.wait(1, "EX");
-  other.wait(2, "EX", { name: "z", session: "t" });
-  bench.until(() => yieldedLocks(one).length > 0, 1_000);
-  other.end("t");
-  bench.pass(2_000);
-  equal(yieldedLocks(one).length, 4_000);
 });

@@ -18,7 +18,8 @@ import {
   readOrigin,
   writeLine,
 } from "../../../../../server/store/directory/record.ts";
-import { nextToken, type TokenRecord } from "../../../../../server/store/directory/tokens.ts";
+import type { TokenRecord } from "../../../../../server/store/directory/record.ts";
+import { nextToken } from "../../../../../server/store/directory/tokens.ts";
 import { DurableFiles, restorePicture, takePicture } from "../../../../support/durable_files.ts";
 import { friends } from "../../../../support/lock_model_parts.ts";
 import { type BenchDaemon, StoreBench } from "../../../../support/store_bench.ts";

@@ -1,9 +1,9 @@
 import { deepEqual, equal, ok, rejects } from "node:assert/strict";
-import { CallLimiter, type CallPriority, CALLS_MAX } from "../../../../../server/store/etcd/background.ts";
+import { CallLimiter, CALLS_MAX } from "../../../../../server/store/etcd/background.ts";
 import { turnsPass } from "../../../../support/stage_steps.ts";
 
 Deno.test("CallLimiter lets so many work at a time, the others in their order, also behind one that fails", async () => {
-  const turns = new CallLimiter(() => Promise.resolve());
+  const turns = new CallLimiter(CALLS_MAX);
   const begun: number[] = [];
   const ends: PromiseWithResolvers<void>[] = [];
   const works = Array.from({ length: CALLS_MAX + 3 }, (_, index) =>
@@ -39,8 +39,10 @@ Deno.test("CallLimiter lets so many work at a time, the others in their order, a
 });
 
 /** Has calls wait while the limit is reached, and returns their names in the order of their turns. */
-async function turnsOf(calls: readonly (CallPriority & { readonly name: string })[]): Promise<string[]> {
-  const limiter = new CallLimiter(() => Promise.resolve());
+async function turnsOf(
+  calls: readonly { readonly name: string; readonly isNew?: boolean }[],
+): Promise<string[]> {
+  const limiter = new CallLimiter(CALLS_MAX);
   const end = Promise.withResolvers<void>();
   const running = Array.from({ length: CALLS_MAX }, () => limiter.run(() => end.promise));
   await turnsPass(1);
@@ -61,23 +63,6 @@ Deno.test("CallLimiter has calls that begin something new wait behind those that
     { name: "release 2" },
   ]);
   deepEqual(order, ["release 1", "release 2", "new 1", "new 2"]);
-});
-
-Deno.test("[P-86] CallLimiter lets sessions take turns, each with its calls in their order", async () => {
-  const many = Array.from({ length: 1_000 }, (_, index) => ({ name: `a${index}`, session: "a" }));
-  const others = [{ name: "b0", session: "b" }, { name: "nobody's" }, { name: "b1", session: "b" }];
-  const order = await turnsOf([...many, ...others]);
-  deepEqual(order.slice(0, 6), ["a0", "b0", "nobody's", "a1", "b1", "a2"]);
-  deepEqual(order.filter((name) => name.startsWith("a")), many.map(({ name }) => name));
-});
-
-Deno.test("[P-86] CallLimiter lets accounts take turns, however many sessions one has", async () => {
-  const many = Array.from({ length: 1_000 }, (_, index) => {
-    return { name: `a${index}`, session: `a${index}`, account: "a" };
-  });
-  const others = ["b0", "b1"].map((name) => ({ name, session: name, account: "b" }));
-  const order = await turnsOf([...many, ...others]);
-  deepEqual(order.slice(0, 5), ["a0", "b0", "a1", "b1", "a2"]);
 });
 
 Deno.test("[P-86] CallLimiter makes new calls although others never cease to wait", async () => {

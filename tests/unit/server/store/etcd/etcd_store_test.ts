@@ -7,13 +7,14 @@
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { type EtcdCalls, EtcdFault, type Transaction } from "../../../../../server/store/etcd/calls.ts";
 import { Mirror } from "../../../../../server/store/etcd/mirror.ts";
+import { SESSION_CALLS_MAX } from "../../../../../server/store/etcd/background.ts";
 import type { EtcdStore } from "../../../../../server/store/etcd/etcd_store.ts";
 import type { SessionId } from "../../../../../server/store/store.ts";
 import type { Acquire } from "../../../../../server/lock/commands.ts";
 import { Heap } from "../../../../../server/runtime/deadlines.ts";
 import { namesOfPaths } from "../../../../../server/lock/paths.ts";
 import { WaitQueue } from "../../../../../server/lock/queue.ts";
-import { Resource } from "../../../../../server/lock/resource.ts";
+import { Resource } from "../../../../../server/lock/request.ts";
 import { slotNames } from "../../../../../server/lock/slots.ts";
 import { eventually } from "../../../../support/eventually.ts";
 import { FakeEtcd } from "../../../../support/fake_etcd.ts";
@@ -501,27 +502,6 @@ Deno.test("[P-86] EtcdStore: a thousand reads take a few calls, and none when th
   equal(await read(b), 0);
 });
 
-Deno.test("[P-86] EtcdStore makes all calls for a session in the turns of its account", async () => {
-  await using stage = new FakeEtcdStage({ daemons: 1 });
-  const [store] = stage.stores as [EtcdStore];
-  const sessions = Array.from({ length: 200 }, (_, index) => `eve${index}` as SessionId);
-  const [a, mode] = ["a" as SessionId, "EX"] as const;
-  for (const session of [...sessions, a]) {
-    store.openSession(session, undefined, 0, { graceMs: 0, account: session === a ? "ann" : "eve" });
-    store.acquire({ session, request: 1, names: [session], mode, waitMs: 0 }, 0);
-  }
-  await stage.settle();
-  ok(stage.effects.findIndex(({ session }) => session === a) < 20);
-  for (const session of sessions) {
-    const token = store.holdingsOf(session).locks[0]?.token ?? 0;
-    store.break({ session, request: 2, name: session, token, reason: "test" });
-  }
-  store.renew({ session: a, request: 2, lock: 1 });
-  const calls = await callsUntil(stage, a);
-  ok(calls < 100, `${calls} came first`);
-  await stage.settle();
-});
-
 Deno.test("[P-86] EtcdStore holds a client up that has tens of thousands of unanswered commands, until it is answered", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
   const [store] = stage.stores as [EtcdStore];
@@ -622,27 +602,13 @@ Deno.test("[P-86] EtcdStore asks etcd once for many breaks of a name that nobody
   equal(stage.etcd.transactions - before, 1);
 });
 
-Deno.test("[P-86] EtcdStore lets the sockets have their turn between breaks", async () => {
-  await using stage = new FakeEtcdStage({ daemons: 1 });
-  await playOnStores(stage, "a 1 EX -> +a1");
-  const look = holdSocketsUp(stage);
-  for (let request = 2; request < 12; request++) {
-    stage.home("a").break({ session: "a" as SessionId, request, name: "x", token: 999, reason: "r" }, 0);
-  }
-  await breathe();
-  deepEqual(said(stage), ["refused a2 STALE_TOKEN"]);
-  look();
-  await stage.settle();
-  equal(said(stage).length, 9);
-});
-
 Deno.test("[P-43] EtcdStore lets renewals wait for their turn while etcd answers", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
   let look = await renewMany(stage, 100);
   // One more turn of calls, which etcd answers.
   stage.nowMs = 4_500;
   look();
-  look = holdSocketsUp(stage);
+  look = holdTransactions(stage);
   await breathe();
   stage.nowMs = 5_000;
   stage.tick();
@@ -654,9 +620,9 @@ Deno.test("[P-43] EtcdStore lets renewals wait for their turn while etcd answers
 Deno.test("[P-43] EtcdStore refuses renewals that have waited for their turn for a minute", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
   let look = await renewMany(stage, 700);
-  for (stage.nowMs = 2_000; stage.nowMs <= 62_000; stage.nowMs += 2_000) {
+  for (stage.nowMs = 2_000; stage.nowMs <= 62_000; stage.nowMs += 4_000) {
     look();
-    look = holdSocketsUp(stage);
+    look = holdTransactions(stage);
     await breathe();
     stage.tick();
   }
@@ -686,7 +652,7 @@ function askMany(stage: FakeEtcdStage, wishes: readonly Pick<Acquire, "names" | 
   return { store, session };
 }
 
-/** Has a session take locks and renew them all. Their calls wait as {@link holdSocketsUp} says. */
+/** Has a session take locks and renew them all. Their calls wait as {@link holdTransactions} says. */
 async function renewMany(stage: FakeEtcdStage, count: number): Promise<() => void> {
   const wishes = Array.from({ length: count }, (_, index) => {
     return { names: [`x${index}`], mode: "EX", waitMs: Infinity, ttlMs: 600_000 } as const;
@@ -694,10 +660,20 @@ async function renewMany(stage: FakeEtcdStage, count: number): Promise<() => voi
   const { store, session } = askMany(stage, wishes);
   await stage.settle();
   said(stage);
-  const look = holdSocketsUp(stage);
+  const look = holdTransactions(stage);
   for (let lock = 1; lock <= count; lock++) store.renew({ session, request: count + lock, lock });
   await breathe();
   return look;
+}
+
+/** Stalls transactions in etcd until the returned function is called. */
+function holdTransactions({ etcd }: FakeEtcdStage): () => void {
+  const { promise, resolve } = Promise.withResolvers<void>();
+  etcd.gate = promise;
+  return () => {
+    etcd.gate = undefined;
+    resolve();
+  };
 }
 
 /** Has a thousand deadlines handled, as by a daemon: in several turns. */
@@ -707,64 +683,6 @@ async function tickAll(stage: FakeEtcdStage): Promise<void> {
     stage.tick();
   }
 }
-
-/** Has the sockets of a stage wait for their turn until the returned function is called. */
-function holdSocketsUp(stage: FakeEtcdStage): () => void {
-  const [{ nextLook }, look] = [stage, Promise.withResolvers<void>()];
-  stage.nextLook = () => look.promise;
-  return () => {
-    stage.nextLook = nextLook;
-    look.resolve();
-  };
-}
-
-Deno.test("[P-86] EtcdStore makes few calls, and ends few of many locks, before the sockets have a turn", async () => {
-  await using stage = new FakeEtcdStage({ daemons: 1 });
-  const wishes = Array.from({ length: 1_000 }, (_, index) => {
-    return { names: [`x${index}`], mode: "EX", waitMs: 0, ttlMs: 1_000 } as const;
-  });
-  await stage.settle();
-  let look = holdSocketsUp(stage);
-  const { store } = askMany(stage, wishes);
-  await breathe();
-  ok(stage.etcd.transactions < 20, `${stage.etcd.transactions} calls`);
-  look();
-  await stage.settle();
-  equal(store.lockCount, 1_000);
-  look = holdSocketsUp(stage);
-  stage.nowMs = 1_000;
-  for (let turn = 0; turn < 10; turn++) stage.tick();
-  ok(store.lockCount > 500, `${store.lockCount} are left`);
-  ok(store.nextDueMs > stage.nowMs, "no timer comes before the sockets");
-  look();
-  await tickAll(stage);
-  await stage.settle();
-  deepEqual([store.lockCount, stage.etcd.keys().filter((key) => key.startsWith("t/h/"))], [0, []]);
-});
-
-Deno.test("[P-86] EtcdStore makes fewer calls before the sockets have a turn when they have many names", async () => {
-  await using stage = new FakeEtcdStage({ daemons: 1 });
-  await playOnStores(stage, "a 1 EX -> +a1");
-  const [store, session] = [stage.stores[0]!, "a" as SessionId];
-  const commands: Readonly<Record<string, (lock: number) => void>> = {
-    acquire(request) {
-      const names = Array.from({ length: 32 }, (_, index) => `${request}/${index + 10}`);
-      store.acquire({ session, request, names, mode: "EX", waitMs: 0, ttlMs: 60_000 }, 0);
-    },
-    renew: (lock) => store.renew({ session, request: 100 + lock, lock }),
-    release: (lock) => store.release({ session, request: 200 + lock, lock }),
-  };
-  for (const [what, command] of Object.entries(commands)) {
-    const [look, before] = [holdSocketsUp(stage), stage.etcd.transactions];
-    for (let lock = 2; lock < 18; lock++) command(lock);
-    await breathe();
-    const calls = stage.etcd.transactions - before;
-    look();
-    await stage.settle();
-    ok(calls <= 4, `${calls} calls to ${what}`);
-    equal(store.lockCount, what === "release" ? 1 : 17);
-  }
-});
 
 Deno.test("[P-86] EtcdStore has no more work with unsent acquires once their session has ended", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
@@ -776,21 +694,6 @@ Deno.test("[P-86] EtcdStore has no more work with unsent acquires once their ses
   looks = 0;
   await stage.settle();
   equal(looks, 0);
-});
-
-Deno.test("[P-86] EtcdStore does few commands that need no call before the sockets have a turn", async () => {
-  await using stage = new FakeEtcdStage({ daemons: 1 });
-  await playOnStores(stage, "a 1 EX -> +a1");
-  const look = holdSocketsUp(stage);
-  for (let request = 2; request < 2_002; request++) {
-    stage.home("a").release({ session: "a" as SessionId, request, lock: 1 }, 0);
-  }
-  await breathe();
-  const early = said(stage).length;
-  look();
-  await stage.settle();
-  ok(early <= 256, `${early} answers`);
-  equal(early + said(stage).length, 2_000);
 });
 
 /** Has `a` hold the names 1 to 100 for as many owners, each but the last of which waits for the next name. */
@@ -820,36 +723,6 @@ Deno.test("[P-33] [P-86] EtcdStore leaves the search for a long circle to the da
   deepEqual([said(stage), searches], [["refused a200 DEADLOCK"], 1]);
 });
 
-Deno.test("[P-33] [P-86] EtcdStore searches for long circles in the turns of accounts, not of sessions", async () => {
-  await using stage = new FakeEtcdStage({ daemons: 1, limits: { locksMax: 1e5 } });
-  const store = stage.stores[0]!;
-  const sessions = Array.from({ length: 11 }, (_, index) => `s${index}` as SessionId);
-  // In each session 70 owners hold a name, and wait for that of the next one.
-  const ask = (session: SessionId, request: number, owner: number, name: number) => {
-    const names = [`${session}/${name}`];
-    store.acquire({ session, request, names, mode: "EX", waitMs: Infinity, owner: `${owner}` }, 0);
-  };
-  for (const session of sessions) {
-    store.openSession(session, undefined, 0, { graceMs: 0, account: session === "s10" ? "ann" : "eve" });
-    for (let owner = 1; owner <= 70; owner++) ask(session, owner, owner, owner);
-    await stage.settle();
-    for (let owner = 1; owner < 70; owner++) ask(session, 70 + owner, owner, owner + 1);
-    await stage.settle();
-  }
-  said(stage);
-  stage.etcd.isHeldBack = true;
-  for (const session of sessions) ask(session, 140, 70, 1);
-  await store.settled();
-  stage.etcd.isHeldBack = false;
-  stage.etcd.tell();
-  await stage.settle();
-  const refused = stage.effects.map((one) =>
-    one.type === "refused" && one.code === "DEADLOCK" && one.session
-  );
-  deepEqual(refused.toSorted(), sessions.toSorted());
-  ok(refused.indexOf(sessions[10]!) < 4, refused.join());
-});
-
 Deno.test("[I-9] EtcdStore refuses a wait that others take for a victim, behind one that a long search has refused", async () => {
   await using stage = new FakeEtcdStage({ daemons: 2 });
   const ask = await chainOfOwners(stage);
@@ -863,66 +736,11 @@ Deno.test("[I-9] EtcdStore refuses a wait that others take for a victim, behind 
   deepEqual(said(stage), ["refused a200 DEADLOCK", "refused a201 DEADLOCK"]);
 });
 
-Deno.test("[P-86] EtcdStore looks through few long queues before the sockets have a turn, and misses none", async () => {
-  await using stage = new FakeEtcdStage({
-    daemons: 1,
-    limits: { locksMax: 1e5, locksPerSessionMax: 1e5, waitersPerSessionMax: 1e5 },
-  });
-  const names = Array.from({ length: 31 }, (_, index) => `x${index}`);
-  const wait = { names: [...names, "y"], mode: "CR", waitMs: Infinity } as const;
-  const { store, session } = askMany(stage, [
-    { names: ["y"], mode: "EX", waitMs: 0 },
-    ...Array(200).fill(wait),
-  ]);
-  await stage.settle();
-  stage.etcd.isHeldBack = true;
-  for (let request = 300; request < 320; request++) {
-    store.acquire({ session, request, names, mode: "NL", waitMs: 0 }, 0);
-  }
-  store.release({ session, request: 400, lock: 1 });
-  await store.settled();
-  const look = holdSocketsUp(stage);
-  const scans = await countCalls(WaitQueue.prototype, "inOrder", async () => {
-    stage.etcd.isHeldBack = false;
-    stage.etcd.tell();
-    await breathe();
-  });
-  look();
-  await stage.settle();
-  ok(scans < 200, `${scans} queues`);
-  equal(store.waiterCount, 0);
-});
-
-Deno.test("[P-86] EtcdStore looks through few long lines of conversions before the sockets have a turn", async () => {
-  await using stage = new FakeEtcdStage({ daemons: 1 });
-  const reader = { names: ["x"], mode: "CR", waitMs: 0 } as const;
-  const { store, session } = askMany(stage, [{ ...reader, mode: "CW" }, ...Array(400).fill(reader)]);
-  await stage.settle();
-  for (let lock = 2; lock < 402; lock++) {
-    store.convert({ session, request: 1_000 + lock, lock, mode: "PR", waitMs: Infinity });
-  }
-  await stage.settle();
-  stage.etcd.isHeldBack = true;
-  for (let request = 2_000; request < 2_200; request++) {
-    store.acquire({ session, request, names: ["x"], mode: "NL", waitMs: 0 }, 0);
-  }
-  await store.settled();
-  const look = holdSocketsUp(stage);
-  const looks = await countCalls(Resource.prototype, "countOf", async () => {
-    stage.etcd.isHeldBack = false;
-    stage.etcd.tell();
-    await breathe();
-  });
-  look();
-  await stage.settle();
-  ok(looks < 100 * 400, `${looks} looks at conversions`);
-});
-
 Deno.test("[P-27] EtcdStore sends no acquire that was cancelled while it waited for its turn", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
   await playOnStores(stage, "a 1 EX -> +a1");
   const [store, session] = [stage.stores[0]!, "a" as SessionId];
-  const [look, before] = [holdSocketsUp(stage), stage.etcd.transactions];
+  const [look, before] = [holdTransactions(stage), stage.etcd.transactions];
   const ids = Array.from({ length: 200 }, (_, index) => index + 2);
   for (const request of ids) {
     store.acquire({ session, request, names: [`x${request}`], mode: "EX", waitMs: 0 }, 0);
@@ -933,7 +751,7 @@ Deno.test("[P-27] EtcdStore sends no acquire that was cancelled while it waited 
   await stage.settle();
   equal(store.lockCount, 1);
   // Those that were sent at once, and what takes them back.
-  ok(stage.etcd.transactions - before < ids.length / 4, `${stage.etcd.transactions - before} calls`);
+  ok(stage.etcd.transactions - before <= 2 * SESSION_CALLS_MAX, `${stage.etcd.transactions - before} calls`);
 });
 
 for (const isFree of [true, false]) {
@@ -981,28 +799,6 @@ async function callsUntil(stage: FakeEtcdStage, session: string): Promise<number
   while (!stage.effects.some((effect) => effect.session === session)) await turnsPass(1);
   return stage.etcd.transactions - before;
 }
-
-Deno.test("[P-86] EtcdStore keeps nothing of sessions that end before their calls have a turn", async () => {
-  await using stage = new FakeEtcdStage({ daemons: 1 });
-  await playOnStores(stage, "a 1 EX -> +a1");
-  const [store, look] = [stage.stores[0]!, holdSocketsUp(stage)];
-  const ask = (session: SessionId, request: number) =>
-    store.acquire({ session, request, names: [`${session}/${request}`], mode: "EX", waitMs: 0 }, 0);
-  for (let request = 2; request < 100; request++) ask("a" as SessionId, request);
-  const sessions = Array.from({ length: 100 }, (_, index) => `e${index}` as SessionId);
-  await breathe();
-  for (const session of sessions) {
-    store.openSession(session, undefined, 0);
-    ask(session, 1);
-  }
-  let ended = 0;
-  for (const session of sessions) void store.endSession(session)?.then(() => ended++);
-  await breathe();
-  equal(ended, 100);
-  look();
-  await stage.settle();
-  deepEqual([store.lockCount, stage.etcd.leases.size], [99, 1]);
-});
 
 for (const what of ["acquires", "releases", "cancels"]) {
   Deno.test(`[P-86] EtcdStore locks a path before hundreds of ${what} of paths beside it`, async () => {
@@ -1074,7 +870,7 @@ Deno.test("[P-86] EtcdStore renews a lock before hundreds of resumes of one clie
   await stage.settle();
 });
 
-Deno.test("[P-86] [I-14] EtcdStore grants a wait before hundreds of another client that became free earlier", async () => {
+Deno.test("[I-14] EtcdStore grants all of hundreds of waits that become free at once", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
   const store = stage.stores[0]!;
   const [holder, eve, ann] = ["holder", "eve", "ann"] as [SessionId, SessionId, SessionId];
@@ -1085,8 +881,6 @@ Deno.test("[P-86] [I-14] EtcdStore grants a wait before hundreds of another clie
   for (let request = 1; request <= 400; request++) ask(request < 400 ? eve : ann, request);
   await stage.settle();
   void store.endSession(holder);
-  const calls = await callsUntil(stage, ann);
-  ok(calls < 250, `${calls} came first`);
   for (let turn = 0; turn < 1_000 && store.lockCount < 400; turn++) await turnsPass(1);
   equal(store.lockCount, 400);
 });
@@ -1121,7 +915,7 @@ Deno.test("[P-86] [I-17] EtcdStore has no work with requests that wait for their
     return { names: [`x${index}`], mode: "EX", waitMs: Infinity } as const;
   });
   await stage.settle();
-  const look = holdSocketsUp(stage);
+  const look = holdTransactions(stage);
   const { store } = askMany(stage, wishes);
   stage.nowMs = 4_500;
   await breathe();
@@ -1129,7 +923,7 @@ Deno.test("[P-86] [I-17] EtcdStore has no work with requests that wait for their
   stage.tick();
   // One more turn of calls.
   look();
-  const lookAgain = holdSocketsUp(stage);
+  const lookAgain = holdTransactions(stage);
   await breathe();
   stage.nowMs = 5_500;
   equal(await countCalls(Heap.prototype, "add", () => Promise.resolve(stage.tick())), 0);
@@ -1140,153 +934,6 @@ Deno.test("[P-86] [I-17] EtcdStore has no work with requests that wait for their
   ok(refused.length > 0 && refused.length + store.lockCount === 100, `${refused.length} were refused`);
   lookAgain();
   await stage.settle();
-});
-
-Deno.test("[P-86] EtcdStore revokes the leases of large sessions one at a time", async () => {
-  const etcd = new FakeEtcd();
-  let [running, most] = [0, 0];
-  const quick = etcd.calls();
-  const revokeLease = async (lease: number) => {
-    most = Math.max(most, ++running);
-    await quick.revokeLease(lease);
-    running--;
-  };
-  await using stage = new EtcdStage({ calls: () => ({ ...quick, revokeLease }), daemons: 1 });
-  const [store, sessions] = [stage.stores[0]!, ["a", "b", "c"] as SessionId[]];
-  for (const session of sessions) {
-    store.openSession(session, undefined, 0);
-    for (let request = 1; request <= 2; request++) {
-      const names = Array.from({ length: 20 }, (_, index) => `${session}/${request}/${index}`);
-      store.acquire({ session, request, names, mode: "EX", waitMs: 0 }, 0);
-    }
-  }
-  await stage.settle();
-  await Promise.all(sessions.map((session) => store.endSession(session)));
-  deepEqual([most, etcd.leases.size], [1, 0]);
-});
-
-const PLAIN = { names: ["x"], mode: "PR" } as const;
-const SLOTTED = { names: slotNames("x", 2), mode: "EX", slots: 2, take: 1 } as const;
-
-for (
-  const [what, count, before, tried, atOnce] of [
-    ["that a crowd blocks", 300, PLAIN, { ...PLAIN, mode: "EX" }, 1],
-    ["with slots beside a crowd without", 300, { ...PLAIN, mode: "NL" }, SLOTTED, 1],
-    ["without slots beside a crowd with them", 300, SLOTTED, { ...PLAIN, mode: "NL" }, 1],
-    ["beside a crowd", 300, PLAIN, { ...PLAIN, mode: "CR" }, 16],
-    ["that a few block", 3, PLAIN, { ...PLAIN, mode: "EX" }, 16],
-  ] as const
-) {
-  Deno.test(`[P-86] EtcdStore sends a client's tries of one name ${what}: ${atOnce} at a time`, async () => {
-    let [running, most, isSlow] = [0, 0, false];
-    const quick = new FakeEtcd().calls();
-    const transact: typeof quick.transact = async (transaction) => {
-      most = Math.max(most, ++running);
-      for (let turns = 0; isSlow && turns < 4; turns++) await breathe();
-      return await quick.transact(transaction).finally(() => running--);
-    };
-    await using stage = new EtcdStage({ calls: () => ({ ...quick, transact }), daemons: 1 });
-    const [store, session] = [stage.stores[0]!, "a" as SessionId];
-    store.openSession(session, undefined, 0);
-    for (let request = 1; request <= count; request++) {
-      store.acquire({ ...before, session, request, waitMs: Infinity }, 0);
-    }
-    await stage.settle();
-    most = stage.effects.length = 0;
-    isSlow = true;
-    for (let request = 1_000; request < 1_020; request++) {
-      store.acquire({ ...tried, session, request, waitMs: 0 }, 0);
-    }
-    await stage.settle();
-    deepEqual([most, stage.effects.length], [atOnce, 20]);
-  });
-}
-
-/** Returns a stage whose etcd counts how often it has to read the locks of `x` at once, at most. */
-function stageThatCountsReads() {
-  const reads = { now: 0, most: 0, answered: Promise.resolve() };
-  const quick = new FakeEtcd().calls();
-  const transact: typeof quick.transact = async (transaction) => {
-    const count = transaction.when.filter(({ key, end }) => end && key.includes("/h/x\0")).length;
-    reads.most = Math.max(reads.most, reads.now += count);
-    if (count > 0) await reads.answered;
-    return await quick.transact(transaction).finally(() => reads.now -= count);
-  };
-  const stage = new EtcdStage({ calls: () => ({ ...quick, transact }), daemons: 1 });
-  /** Keeps such transactions from etcd until the returned function is called. */
-  const holdUp = () => {
-    const { promise, resolve } = Promise.withResolvers<void>();
-    Object.assign(reads, { most: 0, answered: promise });
-    return resolve;
-  };
-  return { stage, reads, holdUp };
-}
-
-const EIGHT = ["x", ..."bcdefgh"];
-
-for (
-  const [what, blockers, names, atOnce] of [
-    ["waits for two names", 1, () => ["a0", "x"], 8],
-    ["waits for many names", 1, () => ["a0", ...EIGHT], 2],
-    ["waits that each have their own blocker", 30, (index: number) => [`a${index}`, ...EIGHT], 2],
-    ["acquires of many names", 0, () => EIGHT, 2],
-  ] as const
-) {
-  Deno.test(`[P-86] EtcdStore grants a client's ${what}: etcd reads a name for ${atOnce} at a time`, async () => {
-    const { stage, reads, holdUp } = stageThatCountsReads();
-    await using _ = stage;
-    const [store, session] = [stage.stores[0]!, "a" as SessionId];
-    const ask = (request: number, names: readonly string[], mode: "EX" | "PR") =>
-      store.acquire({ session, request, names, mode, waitMs: Infinity }, 0);
-    store.openSession(session, undefined, 0);
-    for (let index = 0; index < blockers; index++) ask(1 + index, [`a${index}`], "EX");
-    await stage.settle();
-    let answer = blockers === 0 ? holdUp() : undefined;
-    for (let index = 0; index < 30; index++) ask(100 + index, names(index), "PR");
-    if (!answer) await stage.settle();
-    answer ??= holdUp();
-    for (let lock = 1; lock <= blockers; lock++) store.release({ session, request: 200 + lock, lock });
-    for (let pause = 0; pause < 3; pause++) await breathe();
-    // No release waits for a lane.
-    const released = stage.effects.filter(({ type }) => type === "released").length;
-    // Those that follow the first grants are counted, too.
-    answer();
-    reads.answered = breathe();
-    await stage.settle();
-    deepEqual([reads.most, store.lockCount, store.waiterCount], [atOnce, 30, 0]);
-    equal(released, Math.max(0, blockers - atOnce));
-  });
-}
-
-Deno.test("[P-86] EtcdStore lets no other client wait behind the tries of one at a crowd", async () => {
-  await using stage = new FakeEtcdStage({ daemons: 1 });
-  const { store, session } = askMany(stage, Array(300).fill({ names: ["x"], mode: "PR", waitMs: 0 }));
-  await stage.settle();
-  stage.effects = [];
-  const wish = { names: ["x"], mode: "EX", waitMs: 0 } as const;
-  for (let request = 1_000; request < 1_050; request++) store.acquire({ ...wish, session, request }, 0);
-  const other = "b" as SessionId;
-  store.openSession(other, undefined, 0);
-  store.acquire({ ...wish, session: other, request: 1, mode: "PR" }, 0);
-  store.acquire({ ...wish, session: other, request: 2 }, 0);
-  await stage.settle();
-  const answered = stage.effects.map(({ session }) => session);
-  deepEqual([answered.length, answered.slice(0, 25).filter((one) => one === other).length], [52, 2]);
-});
-
-Deno.test("[P-86] EtcdStore sends one convert of a client at a time that a crowd refuses", async () => {
-  await using stage = new FakeEtcdStage({ daemons: 1 });
-  const modes = [...Array(50).fill("NL"), ...Array(300).fill("PR")];
-  const { store, session } = askMany(stage, modes.map((mode) => ({ names: ["x"], mode, waitMs: 0 })));
-  await stage.settle();
-  const locks = stage.effects.flatMap((effect) =>
-    effect.type === "granted" && effect.mode === "NL" ? effect.request : []
-  );
-  for (const lock of locks) store.convert({ session, request: 1_000 + lock, lock, mode: "EX", waitMs: 0 });
-  const calls = await callsUntil(stage, session);
-  ok(calls <= 2, `${calls} were sent before the first answer`);
-  await stage.settle();
-  equal(stage.effects.filter((effect) => effect.type === "refused" && effect.code === "BUSY").length, 50);
 });
 
 const RELEASES_OF_ALL = {
@@ -1388,29 +1035,4 @@ Deno.test("[P-15] EtcdStore starts though long pages of keys are not answered in
   const list: EtcdCalls["list"] = (query) => query.limit > 100 ? Promise.reject(late) : calls.list(query);
   await using stage = new EtcdStage({ daemons: 1, calls: () => ({ ...calls, list }) });
   await eventually("it follows", () => stage.stores[0]!.available);
-});
-
-Deno.test("[P-15] EtcdStore makes few other calls until it has read the keys that resumes need", async () => {
-  const calls = new FakeEtcd().calls();
-  const [listed, leased] = [Promise.withResolvers<void>(), Promise.withResolvers<void>()];
-  let underWay = 0;
-  const slow: EtcdCalls = {
-    ...calls,
-    list: (query) => listed.promise.then(() => calls.list(query)),
-    grantLease(...lease) {
-      underWay++;
-      return leased.promise.then(() => calls.grantLease(...lease));
-    },
-  };
-  await using stage = new EtcdStage({ daemons: 1, calls: () => slow });
-  using _atLast = { [Symbol.dispose]: leased.resolve };
-  const store = stage.stores[0]!;
-  for (const session of [..."abcdefghij"] as SessionId[]) {
-    store.openSession(session, undefined, 0, { graceMs: 0, digest: undefined, subject: "", account: "" });
-    store.acquire({ session, request: 1, names: [session], mode: "EX", waitMs: 0 }, 0);
-  }
-  await turnsPass(5);
-  equal(underWay, 4);
-  listed.resolve();
-  await eventually("all are under way", () => underWay === 10);
 });

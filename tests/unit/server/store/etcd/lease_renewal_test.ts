@@ -1,8 +1,8 @@
 import { deepEqual, equal } from "node:assert/strict";
 import { type EtcdCalls, EtcdFault, type KeepAliveListener } from "../../../../../server/store/etcd/calls.ts";
-import { ASKED_MAX, LeaseRenewal } from "../../../../../server/store/etcd/sessions.ts";
+import { LeaseRenewal } from "../../../../../server/store/etcd/sessions.ts";
 
-const TERMS = { leaseMs: 9_000, account: "ana" };
+const TERMS = { leaseMs: 9_000 };
 
 /** A renewal whose streams are in the hands of the test. */
 class Bench {
@@ -88,24 +88,6 @@ Deno.test("LeaseRenewal opens a stream again that ended, after a rest", () => {
   bench.streams[0]?.ended(new EtcdFault("cut", { ambiguous: true, reason: "failed" }));
   deepEqual(bench.at(3_100), []);
   deepEqual(bench.at(3_200), ["2 asks 1"]);
-  bench.renewal.close();
-});
-
-Deno.test("[I-11] LeaseRenewal lets no lease wait behind thousands of another account, and renews those too", () => {
-  const bench = new Bench();
-  for (let lease = 2; lease < 3_002; lease++) bench.renewal.add(lease, 0, { ...TERMS, account: "eve" });
-  bench.renewal.add(1, 1, TERMS);
-  const asked = bench.at(3_001);
-  equal(asked.indexOf("1 asks 1"), ASKED_MAX);
-  const renewed = new Set<string>();
-  for (const [index, question] of asked.entries()) {
-    const lease = Number(question.replace("1 asks ", ""));
-    for (const said of [...bench.hear(1, lease, 9), ...bench.at(3_001 + index / 2)]) {
-      if (said.includes("since")) renewed.add(said.split(" ")[0]!);
-      else asked.push(said);
-    }
-  }
-  deepEqual([renewed.size, asked.length, bench.streams.length], [3_001, 3_001, 1]);
   bench.renewal.close();
 });
 

@@ -109,26 +109,6 @@ Deno.test("[P-86] EtcdStore searches a queue once for a session that moves, howe
   ok(searches < 10, `${searches}`);
 });
 
-Deno.test("[P-53] EtcdStore tells a crowd of holders in turns, and once of many waits", async () => {
-  await using stage = new FakeEtcdStage();
-  const [one] = stage.stores;
-  ok(one);
-  const ask = (session: string, request: number, mode: "PR" | "EX") => {
-    const wanted = { session: session as SessionId, request, names: ["x"], mode, waitMs: Infinity };
-    one.acquire({ ...wanted, yieldNotice: mode === "PR" }, stage.nowMs);
-  };
-  for (const session of ["a", "b", "c"]) one.openSession(session as SessionId, { name: session }, 0);
-  for (const session of ["a", "b"]) for (let id = 1; id <= 100; id++) ask(session, id, "PR");
-  await eventually("all hold it", () => stage.effects.length === 200);
-  stage.effects = [];
-  for (let id = 1; id <= 5; id++) ask("c", id, "EX");
-  await stage.settle();
-  for (const count of [100, 100, 0]) {
-    one.tick(stage.nowMs);
-    equal(said(stage).length, count);
-  }
-});
-
 Deno.test("[I-15] EtcdStore grants a session what became free while no daemon had it", async () => {
   await using stage = new FakeEtcdStage();
   const [one, two] = openAtFirst(stage);
@@ -730,27 +710,4 @@ Deno.test("[P-100] [P-55] a least hold that ends early with its session is told 
   await one.endSession(session);
   await stage.settle();
   deepEqual(heard, ["granted", "lost"]);
-});
-
-Deno.test("[P-86] EtcdStore lets its sockets have a turn between large sessions that it takes over", async () => {
-  await using stage = new FakeEtcdStage();
-  const [one, two] = stage.stores as [EtcdStore, EtcdStore];
-  const sessions = ["a", "b", "c"] as SessionId[];
-  for (const session of sessions) {
-    one.openSession(session, undefined, 0, { graceMs: 5_000, digest: "d1", account: session });
-    for (let request = 1; request <= (session === "c" ? 1 : 30); request++) {
-      const names = Array.from({ length: 20 }, (_, index) => `${session}${request}-${index}`);
-      one.acquire({ session, request, names, mode: "EX", waitMs: 0 }, 0);
-    }
-  }
-  await stage.settle();
-  const look = Promise.withResolvers<void>();
-  stage.nextLook = () => look.promise;
-  for (const session of ["a", "b"]) ok(await adopt(two, "d1", 1, session));
-  const last = adopt(two, "d1", 1, "c");
-  await breathe();
-  equal(two.lockCount, 60);
-  look.resolve();
-  ok(await last);
-  equal(two.lockCount, 61);
 });

@@ -344,22 +344,25 @@ const FLOODS: Record<string, (store: DirectoryStore, command: Command) => void> 
 };
 
 for (const [what, ask] of Object.entries(FLOODS)) {
-  Deno.test(`[P-86] on NFS a grant does not wait for hundreds of ${what} requests of another session`, () => {
+  Deno.test(`[P-86] on NFS backpressure bounds how long a grant waits behind pipelined ${what} requests`, () => {
     using bench = new StoreBench();
     const daemon = bench.daemon({ over: "nfs", saves: true });
     daemon.grant(1, "EX");
     daemon.courier!.cutOff = true;
-    for (let request = 2; request < 300; request++) ask(daemon.store, { session: SESSION, request });
+    let request = 1;
+    while (request < 299 && !daemon.store.backlogOf(SESSION)) {
+      ask(daemon.store, { session: SESSION, request: ++request });
+    }
     daemon.wait(1, "EX", { session: "polite", name: "polite", graceMs: 5_000 });
     daemon.courier!.cutOff = false;
-    for (let step = 0; step < 15; step++) {
+    for (let step = 0; step < 100; step++) {
       daemon.courier!.work(1);
       daemon.store.tick(0);
     }
     ok(daemon.holds(1, "polite"));
     daemon.work();
     const answers = daemon.effects.filter((one) => one.type !== "refused" && one.session === SESSION);
-    equal(answers.length, what === "resume" ? 1 : 299);
+    equal(answers.length, what === "resume" ? 1 : request);
   });
 }
 
@@ -382,22 +385,22 @@ Deno.test("[P-86] [I-11] on NFS a session with thousands of questions is not rea
   ok(daemon.holds(1));
 });
 
-Deno.test("[P-86] on NFS reads are answered one in each turn of their client", async () => {
-  using bench = new StoreBench();
-  const answered: number[] = [];
-  const answer = (_session: SessionId, work: () => void) => {
-    work();
-    answered.push(daemon.effects.splice(0).length);
-    return Promise.resolve();
-  };
-  const daemon = bench.daemon({ over: "nfs", saves: true, answer });
-  daemon.store.openSession(SESSION);
-  let asked = 0;
-  while (!daemon.store.backlogOf(SESSION) && asked < 10_000) daemon.store.list(SESSION, ++asked, LIST);
-  daemon.work();
-  await daemon.store.backlogOf(SESSION);
-  deepEqual(answered, Array(asked).fill(1));
-});
+for (const what of ["list", "acquire"]) {
+  Deno.test(`[P-86] on NFS a session that was paused for ${what} requests is read again in an outage`, async () => {
+    using bench = new StoreBench();
+    const daemon = bench.daemon({ over: "nfs", saves: true });
+    daemon.grant(1, "EX");
+    daemon.courier!.cutOff = true;
+    for (let request = 2; request < 100; request++) {
+      FLOODS[what]!(daemon.store, { session: SESSION, request });
+    }
+    const backlog = daemon.store.backlogOf(SESSION);
+    ok(backlog);
+    daemon.store.tick(bench.nowMs += 1_000);
+    await backlog;
+    equal(daemon.store.backlogOf(SESSION), undefined);
+  });
+}
 
 Deno.test("on NFS a stop frees the names whose releases still wait for their worker", async () => {
   using bench = new StoreBench();
