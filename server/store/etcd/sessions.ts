@@ -126,7 +126,7 @@ export class EtcdSessions {
   readonly #listener: SessionsListener;
   readonly #limiter = new CallLimiter(CALLS_MAX);
   /** Keeps the resumes of a reconnect storm from filling the shared queue ahead of renewals. */
-  readonly #resumes = new CallLimiter(CALLS_MAX / 2);
+  readonly #resumes = new CallLimiter(CALLS_MAX / 4);
   readonly #leases: LeaseRenewal;
   /** Those that have ended here, and not yet in etcd. */
   readonly #ending = new Set<SessionId>();

@@ -2,7 +2,7 @@ import { deepEqual, equal, fail, ok, rejects } from "node:assert/strict";
 import { createServer } from "node:http2";
 import type { AddressInfo } from "node:net";
 import { setImmediate } from "node:timers";
-import { CallLimiter } from "../../../server/store/etcd/background.ts";
+import { CallLimiter, CALLS_MAX } from "../../../server/store/etcd/background.ts";
 import { absent, type Change, EtcdFault, get, put, remove } from "../../../server/store/etcd/calls.ts";
 import { GrpcCalls } from "../../../server/store/etcd/grpc_calls.ts";
 import { EtcdCluster, NO_ETCD } from "../../support/etcd_cluster.ts";
@@ -49,7 +49,7 @@ Deno.test({
 }, async () => {
   await using cluster = await EtcdCluster.start({ members: 1 });
   using calls = disposable(new GrpcCalls({ endpoints: [cluster.urls], callMs: 2_000 }));
-  const limiter = new CallLimiter(() => Promise.resolve());
+  const limiter = new CallLimiter(CALLS_MAX);
   const puts = Array.from({ length: MANY }, (_, index) => {
     return limiter.run(() => calls.transact({ when: [], then: [put(`a/${index}`, "v")], otherwise: [] }));
   });

@@ -128,7 +128,7 @@ Deno.test("[P-23] [P-32] WaitQueue.free passes over waiters of several names tha
 
 /** Adds a waiter to a queue and a list, or takes one out of both. */
 function alter(
-  queue: WaitQueue,
+  queue: WaitQueue<Place>,
   plain: Place[],
   { mode, remove, at, several = false }: { mode: Mode; remove: boolean; at: number; several?: boolean },
 ): void {
