@@ -67,6 +67,8 @@ const WITHDRAWAL_LOOK_MS = 60_000;
  * about themselves must not cut a client that does not read for a moment.
  */
 const BRIEF_SHARE = 1 / 2;
+/** A connection is congested while more than this share of `outputBytesMax` is unsent. */
+const CONGESTED_SHARE = 1 / 16;
 
 /** A drain looks at this many sessions per millisecond at most, on average. */
 const LOOKED_AT_PER_MS = 100;
@@ -126,6 +128,8 @@ export class Sessions {
     this.gate = options.gate;
     this.observer = options.observer;
     this.store = options.store;
+    this.store.isCongested = (id) =>
+      (this.#sessions.get(id)?.listener?.unsentBytes ?? 0) > CONGESTED_SHARE * options.limits.outputBytesMax;
     this.#detached = new Deadlines(options.timers, (session) => this.end(session));
     this.kept = new KeptLocks(options.store, options.timers, options.limits);
     this.watches = new Watches({

@@ -42,6 +42,9 @@ import { resourcesOf, withoutSlot } from "../lock/slots.ts";
 export type { Acquire, Break, Convert, LockCommand, Release, Renew, SetValue } from "../lock/commands.ts";
 export type { Effect, EffectSink, Happening, Refused, SessionId, SessionTerms } from "../lock/commands.ts";
 
+/** How often a delayed read checks {@link Store.isCongested} again, in milliseconds. */
+export const CONGESTION_POLL_MS = 10;
+
 /** The parameters of a list. */
 export interface ListQuery {
   readonly prefix: string;
@@ -106,6 +109,13 @@ export interface Store {
 
   /** The number of waiting requests of its sessions, conversions too. */
   readonly waiterCount: number;
+
+  /**
+   * Set by the owner of the sessions. A store that completes reads asynchronously delays their responses
+   * while this is true. Otherwise a batch of large responses would overflow the output buffer, and
+   * disconnect a healthy client.
+   */
+  isCongested?: (session: SessionId) => boolean;
 
   /** Returns the number of locks and waits of a session. */
   locksOf(session: SessionId): number;

@@ -36,6 +36,7 @@ import type { ContinuedRequest, LockRequest, SessionLocks } from "../../lock/req
 import { LockTable } from "../../lock/table.ts";
 import {
   type Adopted,
+  CONGESTION_POLL_MS,
   type Holdings,
   type LeftNames,
   listNames,
@@ -109,6 +110,7 @@ export interface LocalStoreOptions
 /** The store on a directory: a lock table whose claims are locks on files. */
 export class DirectoryStore extends LockTable implements Store {
   readonly guarantee: Guarantee;
+  isCongested?: (session: SessionId) => boolean;
   readonly #emit: EffectSink;
   readonly #daemon: string;
   readonly #clock: Clock;
@@ -557,12 +559,17 @@ export class DirectoryStore extends LockTable implements Store {
     if (this.guarantee !== "nfs" || !session) return respond;
     const reads = this.#reads.getOrInsert(session, { count: 0 });
     reads.count++;
-    return (found) => {
+    const finish = (found: T): void => {
+      if (this.isCongested?.(id)) {
+        const retry: Task = { dueMs: Infinity, heapIndex: -1, run: () => finish(found) };
+        return this.#timers.set(retry, this.#clock.now() + CONGESTION_POLL_MS);
+      }
       if (this.sessions.get(id) === session && !this.#closed) respond(found);
       if (--reads.count > 0) return;
       this.#reads.delete(session);
       reads.backlog?.resolve();
     };
+    return finish;
   }
 
   backlogOf(id: SessionId): Promise<void> | undefined {

@@ -83,6 +83,7 @@ import { breakText, refuseSlots, toBreak, withoutSlot } from "../../lock/slots.t
 import { type Cycle, findCycle } from "../../lock/wait_graph.ts";
 import {
   type Adopted,
+  CONGESTION_POLL_MS,
   type Holdings,
   listNames,
   type ListQuery,
@@ -184,6 +185,7 @@ type TriedBreaks = Map<string, { readonly party: Party; isDone: boolean }>;
 export class EtcdStore implements Store {
   readonly guarantee: Guarantee = "quorum";
   readonly isShared = true;
+  isCongested?: (session: SessionId) => boolean;
   readonly #options: EtcdStoreOptions;
   readonly #work: BackgroundWork;
   readonly #layout: Layout;
@@ -1707,10 +1709,12 @@ export class EtcdStore implements Store {
     const reply = this.#owe(asked, what);
     const { asker } = reply;
     const isOver = () => reply.isGiven || asker?.isSilent || this.#work.isClosed;
-    const answer = () =>
-      this.#work.compute(() => {
+    const answer = async () => {
+      while (!isOver() && this.isCongested?.(asked.session)) await this.#work.pause(CONGESTION_POLL_MS);
+      await this.#work.compute(() => {
         if (!isOver()) this.#give(reply, describe());
       });
+    };
     // What was refused before etcd has accepted the session is not there: a full etcd takes no new sessions.
     const isUnknown = asker?.stage === "opening" &&
       [...asker.requests.values()].every(({ isAnswered }) => isAnswered);

@@ -402,6 +402,18 @@ for (const what of ["list", "acquire"]) {
   });
 }
 
+Deno.test("[P-60] on NFS the responses to reads wait while the connection is congested", () => {
+  using bench = new StoreBench();
+  const daemon = bench.daemon({ over: "nfs", saves: true });
+  daemon.store.openSession(SESSION);
+  daemon.store.isCongested = () => daemon.effects.length > 0;
+  for (const request of [1, 2]) daemon.store.list(SESSION, request, LIST);
+  daemon.work();
+  equal(daemon.effects.splice(0).length, 1);
+  bench.pass(10);
+  equal(daemon.effects.length, 1);
+});
+
 Deno.test("on NFS a stop frees the names whose releases still wait for their worker", async () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon({ over: "nfs" }), bench.daemon({ over: "nfs" })];
