@@ -65,7 +65,7 @@ import { clientLimits, lookAtNfs, openStore } from "./store/directory/open_store
 import { secretOf } from "./store/directory/saved_sessions.ts";
 import type { EtcdStoreOptions } from "./store/etcd/etcd_store.ts";
 import type { openEtcdStore } from "./store/etcd/open_store.ts";
-import type { SessionId, Store, StoreEffect } from "./store/store.ts";
+import type { Store, StoreEffect } from "./store/store.ts";
 import { joinInProcess } from "./net/in_process.ts";
 import { Connections } from "./net/connections.ts";
 import { type DaemonAddresses, Ports } from "./net/ports.ts";
@@ -203,9 +203,7 @@ export class Daemon {
     for (const warning of listeningWarnings(config)) options.log.warn("listen.exposed", { warning });
     let started: Daemon | undefined;
     const wake = () => started && started.#wake();
-    const answer = async (id: SessionId, work: () => void) => started && await started.#answer(id, work);
-    const nextLook = async () => started && await started.#poll.next();
-    const opened = openStoreFor(config, { ...options, wake, answer, nextLook }, opening);
+    const opened = openStoreFor(config, { ...options, wake }, opening);
     const resources = opening.move();
     try {
       started = new Daemon(config, options, opened, resources);
@@ -342,12 +340,6 @@ export class Daemon {
     sessions.endCommand();
   }
 
-  /** Makes an answer of the store to a session in the share of its client. */
-  async #answer(id: SessionId, work: () => void): Promise<void> {
-    await id;
-    await this.#connections.schedule(work);
-  }
-
   /** Starts a turn soon for work of the store, once for any number of calls. */
   #wake(): void {
     if (this.#isWoken) return;
@@ -469,7 +461,7 @@ interface OpenedStore {
  */
 function openStoreFor(
   config: Config,
-  options: DaemonOptions & Pick<EtcdStoreOptions, "wake" | "answer" | "nextLook">,
+  options: DaemonOptions & Pick<EtcdStoreOptions, "wake">,
   resources: DisposableStack,
 ): OpenedStore {
   const { log, onlookers = [], audit = auditInLog(log) } = options;

@@ -36,12 +36,14 @@ import type {
   Spared,
 } from "../lock/commands.ts";
 import { isBelow } from "../lock/paths.ts";
-import type { ContinuedRequest } from "../lock/request.ts";
-import type { Resource } from "../lock/resource.ts";
+import type { ContinuedRequest, Resource } from "../lock/request.ts";
 import { resourcesOf, withoutSlot } from "../lock/slots.ts";
 
 export type { Acquire, Break, Convert, LockCommand, Release, Renew, SetValue } from "../lock/commands.ts";
 export type { Effect, EffectSink, Happening, Refused, SessionId, SessionTerms } from "../lock/commands.ts";
+
+/** How often a delayed read checks {@link Store.isCongested} again, in milliseconds. */
+export const CONGESTION_POLL_MS = 10;
 
 /** The parameters of a list. */
 export interface ListQuery {
@@ -108,6 +110,13 @@ export interface Store {
   /** The number of waiting requests of its sessions, conversions too. */
   readonly waiterCount: number;
 
+  /**
+   * Set by the owner of the sessions. A store that completes reads asynchronously delays their responses
+   * while this is true. Otherwise a batch of large responses would overflow the output buffer, and
+   * disconnect a healthy client.
+   */
+  isCongested?: (session: SessionId) => boolean;
+
   /** Returns the number of locks and waits of a session. */
   locksOf(session: SessionId): number;
   /** Whether the session has a lock or wait with that id, so that an acquire with it is a retry. */
@@ -127,8 +136,8 @@ export interface Store {
    */
   blockOf?(session: SessionId, lock: number): ValueBlock | undefined;
   /**
-   * Returns what to wait for before more commands of a session are read, if its account has too many that are
-   * not answered: the answers to those of this session, which come within seconds. Absent in a store that
+   * Returns what to wait for before more commands of a session are read, if too many are pending.
+   * Callers check this after every command. Absent in a store that
    * answers nearly all commands within the call.
    */
   backlogOf?(session: SessionId): Promise<void> | undefined;

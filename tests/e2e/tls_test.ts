@@ -10,7 +10,7 @@ import { type Transport } from "../../client/transport/transport.ts";
 import { socketOpener } from "../../client/transport/sockets.ts";
 import { type LogFields, SILENT_LOG } from "../../server/runtime/log.ts";
 import { GrpcCalls } from "../../server/store/etcd/grpc_calls.ts";
-import { isConnectionError } from "../../server/net/port.ts";
+import { isDisconnect } from "../../server/net/socket.ts";
 import {
   type Certificates,
   forgeCertificates,
@@ -572,6 +572,6 @@ async function passOn(from: Deno.TcpConn, to: Deno.TcpConn): Promise<void> {
       for (let sent = 0; sent < count;) sent += await to.write(buffer.subarray(sent, count));
     }
   } catch (error) {
-    if (!isConnectionError(error)) throw error;
+    if (!isDisconnect(error)) throw error;
   }
 }

@@ -180,13 +180,7 @@ class EventStream implements SessionListener {
   #tell(reader: ResponseStream, { access, seq }: Position): void {
     if (!this.#session) return reader.end();
     this.#stopTelling();
-    const { sessions, batch } = this.#parts;
-    // Earlier events must go into the replay buffer first.
-    batch(() => {
-      if (!this.#session) return;
-      this.#session.access = access;
-      sessions.watches.tellAll(this.#session.id);
-    });
+    this.#session.access = access;
     this.#reader = reader;
     void reader.done.then(() => this.#detach(reader));
     this.#beatLater(reader);

@@ -34,7 +34,7 @@ import { isBelow } from "../../lock/paths.ts";
 import type { LockRequest, Place } from "../../lock/request.ts";
 import { OTHER_SLOTS, slotNames } from "../../lock/slots.ts";
 import { GraceMarks, hasMarks, type Runs, type Slots } from "./grace_marks.ts";
-import { type Asker, Journals, type TakenSession } from "./journal.ts";
+import { Journals, type TakenSession } from "./journal.ts";
 import { Ledger, LedgerBusyError, LedgerError } from "./ledger.ts";
 import {
   claimRange,
@@ -49,12 +49,14 @@ import {
 import {
   type HolderNote,
   readHolderNote,
+  type Turns,
   ValueBlocks,
   type ValueReader,
   WaitNotes,
   writeHolderNote,
 } from "./notes.ts";
 import {
+  type FileRecord,
   hasValue,
   HEAD_BYTES,
   LINE_BYTES,
@@ -63,7 +65,7 @@ import {
   readNumber,
   readOrigin,
 } from "./record.ts";
-import { type FileRecord, Tokens, type TokenSource } from "./tokens.ts";
+import { Tokens, type TokenSource } from "./tokens.ts";
 
 /** First retry of a name that other processes hold, in milliseconds. */
 export const RETRY_MS_MIN = 1;
@@ -110,7 +112,7 @@ export interface LocalClaimsOptions {
   readonly turns?: Turns;
   /** Absent in a worker, where the main thread decides when to try again. */
   readonly timers?: Timers;
-  readonly host?: Pick<ArbiterHost, "retry" | "waiterOf" | "holderOf" | "awaited">;
+  readonly host?: Pick<ArbiterHost, "retry" | "holderOf" | "awaited">;
 }
 
 /** The part of a candidate that matters here. */
@@ -175,7 +177,7 @@ export class LocalClaims implements Claims {
       this.#host?.retry(file.name, now);
       // Requests that still wait have registered for the next try.
       if (file.heapIndex === -1) this.endAwaiting(file.name);
-    }, ({ name }) => this.#host?.waiterOf(name) ?? "");
+    });
     this.#unwiped = { files: [], dueMs: clock.now() + FORMER_MARKS_INTERVAL_MS };
     this.#isSole = sole;
     this.#calls = calls;
@@ -977,8 +979,6 @@ export type OnBroken = (left: readonly Party[] | Fault, now: number) => void;
 export interface ArbiterHost {
   /** The locks of others on the name may have changed. */
   retry(name: string, now: number): void;
-  /** Returns the account of the first one who waits for the name: its retries are in that one's turn. */
-  waiterOf(name: string): string;
   /** The claim on the name was lost. */
   lose(name: string, now: number): void;
   /** The answer to an admission that came `"later"`. */
@@ -987,8 +987,8 @@ export interface ArbiterHost {
   beforeTelling(request: LockRequest, tell: () => void): void;
   /** The `"later"` answer to a value. */
   valueSet(command: SetValue, refusal: Fault | undefined): void;
-  /** Returns a session with its account; undefined when it has ended. */
-  askerOf(session: SessionId): Asker | undefined;
+  /** Whether a session is still open. */
+  hasSession(session: SessionId): boolean;
   /** Returns a holder of the name here, for people at other daemons. */
   holderOf(name: string): HolderNote | undefined;
   /** Handles a request at another daemon that waits for a name in `mode`; NL: none does. */
@@ -1020,7 +1020,7 @@ export interface Arbiter extends Claims {
   /** Reads the locks of others on these names, and calls `done` with them, at the latest after a second. */
   look(names: readonly string[], now: number, done: (outside: Outsiders) => void, session: SessionId): void;
   /** See {@link Store.backlogOf}. */
-  backlogOf?(asker: Asker): Promise<void> | undefined;
+  backlogOf?(session: SessionId): Promise<void> | undefined;
   /**
    * Returns how long the claims on these names, and all later grants, stay valid if the server is never heard
    * from again, in milliseconds; Infinity if they end only with this kernel.
@@ -1127,24 +1127,6 @@ export const TURN_MS = 20;
 export const LEAVE_MS = 2 * RETRY_MS_MAX;
 /** Age from which on a wait note is ignored, in milliseconds by the wall clock. */
 export const NOTE_FRESH_MS = 250;
-
-/** The times by which the daemons of a directory take turns. */
-export interface Turns {
-  /** See {@link TURN_MS}. */
-  readonly turnMs: number;
-  /** See {@link LEAVE_MS}. */
-  readonly leaveMs: number;
-  /** See {@link NOTE_FRESH_MS}. */
-  readonly noteFreshMs: number;
-  /** Age at which a daemon that still waits renews its note, in milliseconds. */
-  readonly noteRenewMs: number;
-  /**
-   * How the age of a note is measured. `by clock`: with the clock that the daemons of one machine share. `by
-   * sight`: since this daemon first saw it. A note then counts once, however old it is, and needs no common
-   * clock.
-   */
-  readonly noteAge: "by clock" | "by sight";
-}
 
 /** The turns of the daemons of one machine. */
 export const LOCAL_TURNS: Turns = {

@@ -27,10 +27,9 @@ import {
 } from "../../../ffi/file_calls.ts";
 import { assert } from "../../runtime/assert.ts";
 import type { Timed } from "../../runtime/deadlines.ts";
-import type { FileRecord } from "./tokens.ts";
 import { covers } from "../../lock/mode.ts";
 import { FileMarks, hasMarks } from "./grace_marks.ts";
-import { hasValue, HEAD_BYTES, readNumber, readOrigin } from "./record.ts";
+import { type FileRecord, hasValue, HEAD_BYTES, readNumber, readOrigin } from "./record.ts";
 
 /** Options of {@link LockFiles}. */
 export interface LockFilesOptions {

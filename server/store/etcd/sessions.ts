@@ -24,9 +24,10 @@ import type { Fault } from "../../../client/protocol/codes.ts";
 import type { ClientProfile } from "../../../client/protocol/messages.ts";
 import type { Clock } from "../../runtime/clock.ts";
 import { Heap, type Timed } from "../../runtime/deadlines.ts";
+import type { Log } from "../../runtime/log.ts";
 import type { SessionId } from "../../lock/commands.ts";
 import { overtaken, type SessionTerms } from "../store.ts";
-import { type BackgroundWork, batched, CallLimiter, type CallPriority } from "./background.ts";
+import { type BackgroundWork, batched, CallLimiter, CALLS_MAX } from "./background.ts";
 import {
   type EtcdCalls,
   EtcdFault,
@@ -40,123 +41,34 @@ import {
   unchanged,
 } from "./calls.ts";
 import { type Layout, parseSession, type SessionValue } from "./entries.ts";
-import type { EtcdStoreOptions } from "./etcd_store.ts";
-import type { LocalConversion, LocalRequest, Reply } from "./requests.ts";
+import { EtcdSession, type SessionStage } from "./requests.ts";
 import type { Guard } from "./transactions.ts";
 
 /** Time limit for the answer to every command, even when etcd is silent, in milliseconds. */
 export const ANSWER_MS = 5_000;
-/** Share of a lease that is not used: clocks may differ, and a holder is told late. */
-const MARGIN = 0.05;
 /** Upper limit of the random ids of leases: the greatest safe integer of JavaScript. */
 const LEASE_ID_MAX = Number.MAX_SAFE_INTEGER;
-/**
- * Leases with this many names are revoked one at a time: etcd answers nothing else meanwhile, and of smaller
- * ones it may get a hundred at once.
- */
-const LARGE_NAMES_MIN = 32;
-/** Calls under way until the first list of all keys is read: resumes wait for it, and a flood delays it. */
-const STARTING_CALLS_MAX = 4;
 
-/** See the diagram above. */
-export type SessionStage = "local" | "opening" | "active" | "suspended" | "over";
-
-/** One session of this daemon. */
-export class EtcdSession {
-  stage: SessionStage = "local";
-  /** Whether its client gets no more effects from here: it has disconnected, or another daemon serves it. */
-  isSilent = false;
-  /** Resolves when it is no longer OPENING, or its end is recorded: see {@link EtcdSessions.revokeSecret}. */
-  opened: Promise<void> | undefined;
-  /** Resolves {@link opened} of a session that was taken over. */
-  proven: (() => void) | undefined;
-  /** 0: it has none. */
-  lease = 0;
-  /** Whether other daemons may resume it: not after its end, while some of its locks are kept. */
-  isResumable = true;
-  /** The last attempt to resume it; 0: none. */
-  attempt = 0;
-  /** Tells etcd of that attempt; resolves to why that failed. */
-  record: (() => Promise<Fault | undefined>) | undefined;
-  epoch = 0;
-  /** The last epoch of a transaction whose answer was lost, and that must not be carried out later. */
-  doubtfulEpoch = -1;
-  /** Until when no other session can get its present locks, or those granted while OPENING: monotonic ms. */
-  validUntilMs = -Infinity;
-  /** Its acquires that have not ended. */
-  readonly requests = new Map<number, LocalRequest>();
-  /** The number of their names. */
-  names = 0;
-  /** Those of them that were refused. They stay until etcd has withdrawn them, and count for limits only. */
-  readonly refused = new Set<LocalRequest>();
-  /** The greatest id of its acquires. */
-  highestId = 0;
-  /** The ids of the acquires that it has brought from another daemon. Lower ones may be new to etcd. */
-  readonly restoredIds = new Set<number>();
-  /** Keys to delete as soon as etcd is reachable. */
-  readonly staleKeys = new Set<string>();
-  /** Deletes them. */
-  clean: (() => Promise<void>) | undefined;
-  /** The keys of its notes, which say why locks ended. */
-  readonly notes: string[] = [];
-  /** Resolves when all its tasks so far are done. */
-  pending: Promise<void> = Promise.resolve();
-  /** Set by {@link EtcdSessions.end}; resolves when etcd has ended it. */
-  ended: Promise<Fault | undefined> | undefined;
-  /** Resolves when all its reads are answered that etcd let through so far. */
-  reading: Promise<void> = Promise.resolve();
-  /** Resolves when each `releaseAll` so far has released its locks. */
-  releasingAll: Promise<void> = Promise.resolve();
-  /** Its commands that are neither answered nor wait for locks of others. */
-  readonly unanswered = new Set<Reply | LocalRequest>();
-  /** The converts among them, by their ids and by their locks: earlier commands for these come first. */
-  readonly queuedConverts = { byId: new Map<number, Set<Reply>>(), byLock: new Map<number, Set<Reply>>() };
-  /** The present conversions of its locks, by the ids of their converts. */
-  readonly converting = new Map<number, LocalConversion>();
-  /** Resolves when all its commands are answered; set while its client is held up. */
-  backlog: PromiseWithResolvers<void> | undefined;
-  /** Resolves when its {@link end} waits no longer: no more is read before. */
-  deferred: Promise<void> | undefined;
-  /** Ends it as its client has asked; set while that waits for earlier commands. */
-  end: (() => void) | undefined;
-  /** Those of its waits that are being granted. */
-  readonly promoting = new Set<string>();
-  /** Counts its conversions within an epoch. */
-  conversions = 0;
-
-  constructor(
-    readonly id: SessionId,
-    readonly client: ClientProfile | undefined,
-    readonly terms: SessionTerms & Pick<SessionValue, "sinceMs" | "leaseMs">,
-  ) {}
-
-  /** What its use of shared resources counts for. */
-  get account(): string {
-    return this.terms.account ?? this.id;
-  }
-
-  /** For whom calls are made. */
-  get caller(): CallPriority {
-    return { session: this.id, account: this.account };
-  }
-
-  /** Returns until when its lease is reliable, if that was alive at `sentMs`. */
-  reliedUntil(sentMs: number): number {
-    return sentMs + this.terms.leaseMs * (1 - MARGIN);
-  }
-
-  /**
-   * Returns the number of names for which it waits, as far as known; only for requests with lower ids than
-   * `before`.
-   */
-  waits(before: number): number {
-    let count = 0;
-    for (const { id, state, places, conversion } of this.requests.values()) {
-      if (id < before && (state === "waiting" || state === "asking")) count += places.length;
-      if (conversion && conversion.request < before) count++;
-    }
-    return count;
-  }
+/** Options of {@link EtcdSessions}. */
+export interface EtcdSessionsOptions {
+  readonly calls: EtcdCalls;
+  readonly clock: Clock;
+  /** In milliseconds. */
+  readonly times: {
+    /** How long a session is reliable after a renewal of its lease. */
+    readonly leaseMs: number;
+    /** Deadline of one call to etcd. */
+    readonly callMs: number;
+    /** Pause before the second attempt; later ones are longer. */
+    readonly restMs: number;
+  };
+  /** Identifies this run of the daemon. */
+  readonly run: string;
+  /** Name of the daemon, for people. */
+  readonly daemon: string;
+  readonly log: Log;
+  /** Called when an effect was emitted outside of a turn. */
+  readonly wake: () => void;
 }
 
 /** Listens to changes of sessions. */
@@ -208,13 +120,13 @@ export class EtcdSessions {
   denied: EtcdFault | undefined;
   /** Why the last call was refused, if that may pass by itself, as overload does. */
   #overload: EtcdFault | undefined;
-  readonly #options: EtcdStoreOptions;
+  readonly #options: EtcdSessionsOptions;
   readonly #layout: Layout;
   readonly #work: BackgroundWork;
   readonly #listener: SessionsListener;
-  readonly #limiter: CallLimiter;
-  /** For the ends of the leases of large sessions. */
-  readonly #oneAtATime: CallLimiter;
+  readonly #limiter = new CallLimiter(CALLS_MAX);
+  /** Keeps the resumes of a reconnect storm from filling the shared queue ahead of renewals. */
+  readonly #resumes = new CallLimiter(CALLS_MAX / 4);
   readonly #leases: LeaseRenewal;
   /** Those that have ended here, and not yet in etcd. */
   readonly #ending = new Set<SessionId>();
@@ -225,7 +137,7 @@ export class EtcdSessions {
   #checkDueMs = Infinity;
 
   constructor(
-    options: EtcdStoreOptions,
+    options: EtcdSessionsOptions,
     { layout, work, listener }: {
       readonly layout: Layout;
       readonly work: BackgroundWork;
@@ -236,9 +148,7 @@ export class EtcdSessions {
     this.#layout = layout;
     this.#work = work;
     this.#listener = listener;
-    const { calls, clock, times, wake, nextLook } = options;
-    this.#limiter = new CallLimiter(nextLook, { most: STARTING_CALLS_MAX });
-    this.#oneAtATime = new CallLimiter(nextLook, { most: 1 });
+    const { calls, clock, times, wake } = options;
     this.#leases = new LeaseRenewal({
       calls,
       clock,
@@ -298,7 +208,7 @@ export class EtcdSessions {
           sentMs = clock.now();
           return session.stage === "opening" && await calls.grantLease(session.lease, ttlS);
         };
-        const was = await this.#limiter.run(grant, { ...session.caller, isNew: true, endsWithSession: true });
+        const was = await this.#limiter.run(grant, { isNew: true });
         if (!was && attempt === 0) session.lease = 0;
         if (!was) return;
         if (!this.denied) this.answeredMs = clock.now();
@@ -306,7 +216,7 @@ export class EtcdSessions {
           when: [unchanged(key, 0)],
           then: [put(key, this.#textOf(session), session.lease)],
           otherwise: [get(key)],
-        }, session.caller);
+        });
         this.#trying = undefined;
         session.epoch = outcome.succeeded ? outcome.revision : outcome.answers[0]?.entries[0]?.modified ?? 0;
         // It may have ended meanwhile: #end waits for this.
@@ -314,7 +224,7 @@ export class EtcdSessions {
         // A lease that an unanswered attempt created has been running since then.
         const aliveMs = was === "made" ? sentMs : firstMs;
         this.#byLease.set(session.lease, session);
-        this.#leases.add(session.lease, aliveMs, { leaseMs, account: session.account });
+        this.#leases.add(session.lease, aliveMs, { leaseMs });
         return this.#renewed(session.lease, aliveMs);
       } catch (error) {
         if (!(error instanceof EtcdFault)) throw error;
@@ -353,8 +263,6 @@ export class EtcdSessions {
   async #end(session: EtcdSession, keys: readonly string[]): Promise<Fault | undefined> {
     const { calls, clock, run } = this.#options;
     const key = this.#layout.session(session.id);
-    const isLarge = session.names >= LARGE_NAMES_MIN;
-    const revoke = () => this.#limiter.run(() => calls.revokeLease(session.lease), session.caller);
     // If a lease is being created, it will exist in a moment.
     await session.opened;
     if (session.lease === 0) return undefined;
@@ -365,10 +273,10 @@ export class EtcdSessions {
           when: [unchanged(key, session.epoch)],
           then: [remove(key), ...keys.map(remove)],
           otherwise: [get(key)],
-        }, session.caller);
+        });
         const entry = outcome.answers[0]?.entries[0];
         if (!entry) {
-          await (isLarge ? this.#oneAtATime.run(revoke, session.caller) : revoke());
+          await this.#limiter.run(() => calls.revokeLease(session.lease));
           return undefined;
         }
         // It must not be ended here.
@@ -409,7 +317,6 @@ export class EtcdSessions {
     this.all.delete(session.id);
     this.#byLease.delete(session.lease);
     this.#leases.remove(session.lease);
-    this.#limiter.dismiss(session.caller);
   }
 
   /**
@@ -419,12 +326,12 @@ export class EtcdSessions {
    * attempt or, if a full database refuses that, before the next such transaction. Resolves to undefined when
    * it was given up, or the session has ended. Throws an {@link EtcdFault} only when the database is full or
    * the transaction invalid; an ambiguous one after an attempt that may have been carried out. With
-   * `needsRoom` it then waits for room instead. `isNew` and `names` are those of {@link CallPriority}.
+   * `needsRoom` it then waits for room instead. For `isNew`, see {@link CallLimiter}.
    */
   async decide(
     session: EtcdSession,
     build: (guard: Guard, isRepeated: boolean) => Transaction | undefined,
-    { fences = false, isNew = false, needsRoom = false, names = 1 } = {},
+    { fences = false, isNew = false, needsRoom = false } = {},
   ): Promise<Outcome | undefined> {
     let isRepeated = false;
     let sentEpoch = 0;
@@ -442,8 +349,7 @@ export class EtcdSessions {
           await this.#fence(session, { above: session.doubtfulEpoch });
           continue;
         }
-        const priority = { ...session.caller, isNew: isNew && !isRepeated, endsWithSession: true, names };
-        const outcome = await this.#limiter.run(send, priority);
+        const outcome = await this.#callFor(session, send, { isNew: isNew && !isRepeated });
         if (!outcome || outcome.succeeded || this.#isCurrent(session, sentEpoch, outcome)) return outcome;
       } catch (error) {
         if (!(error instanceof EtcdFault)) throw error;
@@ -490,19 +396,30 @@ export class EtcdSessions {
     if (outcome?.succeeded && !isFull) session.epoch = Math.max(session.epoch, outcome.revision);
   }
 
-  /** Carries out a transaction once, in the turn of `caller`, and records the revision of its writes. */
-  transact(transaction: Transaction, caller?: CallPriority): Promise<Outcome> {
-    return this.#limiter.run(() => this.#send(transaction), caller);
+  /** Carries out a transaction once, and records the revision of its writes. */
+  transact(transaction: Transaction): Promise<Outcome> {
+    return this.#limiter.run(() => this.#send(transaction));
   }
 
-  /** The same for a command of a session; resolves to undefined if it is no longer wanted in its turn. */
+  /** Sends a transaction for a session's command, unless it is no longer wanted when a slot is free. */
   transactIf(
     isWanted: () => boolean,
     transaction: Transaction,
-    caller?: CallPriority,
+    session?: EtcdSession,
   ): Promise<Outcome | undefined> {
     const send = async () => isWanted() ? await this.#send(transaction) : undefined;
-    return this.#limiter.run(send, { ...caller, endsWithSession: true });
+    return session ? this.#callFor(session, send) : this.#limiter.run(send);
+  }
+
+  /** Makes a call within the session's limit and the shared one. Drops it if the session is over by then. */
+  #callFor<T>(session: EtcdSession, call: () => Promise<T>, { isNew = false } = {}): Promise<T | undefined> {
+    if (!isNew) session.queuedCalls++;
+    const start = (): Promise<T | undefined> => {
+      if (!isNew) session.queuedCalls--;
+      return session.isSilent ? Promise.resolve(undefined) : call();
+    };
+    const own = isNew ? session.acquireCalls : session.otherCalls;
+    return own.run(() => session.isSilent ? start() : this.#limiter.run(start, { isNew }));
   }
 
   async #send(transaction: Transaction): Promise<Outcome> {
@@ -548,16 +465,6 @@ export class EtcdSessions {
         await this.#work.pause(DENIED_RETRY_MS);
       }
     }
-  }
-
-  /** Handles the news that the mirror has all keys. */
-  listed(): void {
-    this.#limiter.widen();
-  }
-
-  /** Whether calls of a session wait for their turn. */
-  isQueued({ caller }: EtcdSession): boolean {
-    return this.#limiter.isQueued(caller);
   }
 
   /**
@@ -614,7 +521,7 @@ export class EtcdSessions {
           when: [unchanged(key, session.epoch)],
           then: [put(key, this.#textOf(session), session.lease)],
           otherwise: [get(key)],
-        }, session.caller);
+        });
         const entry = outcome.answers[0]?.entries[0];
         if (!outcome.succeeded && !entry) return undefined;
         const { run, daemon } = parseSession(entry?.value) ?? {};
@@ -642,11 +549,10 @@ export class EtcdSessions {
     const { calls, clock, run } = this.#options;
     const key = this.#layout.session(id);
     const endsMs = clock.now() + ANSWER_MS;
-    const caller = { session: id, account: client.account };
     const read = () => calls.list({ key, end: `${key}\0`, limit: 1 });
     for (let attempt = 0; clock.now() < endsMs && !this.#work.isClosed; attempt++) {
       try {
-        const [found] = (await this.#limiter.run(read, caller)).entries;
+        const [found] = (await this.#resumes.run(() => this.#limiter.run(read))).entries;
         const value = parseSession(found?.value);
         const isProven = client.isProven(value?.digest ?? "", value?.subject ?? "");
         if (!found || value?.digest === undefined || !isProven || !client.isWanted()) return undefined;
@@ -662,7 +568,7 @@ export class EtcdSessions {
           when: [unchanged(key, found.modified)],
           then: [put(key, this.#textOf(session), found.lease)],
           otherwise: [],
-        }, caller);
+        });
         // The key was put by another daemon meanwhile, or by a lost attempt: check it again.
         if (!outcome.succeeded) continue;
         session.epoch = outcome.revision;
@@ -692,7 +598,7 @@ export class EtcdSessions {
     const { promise, resolve } = Promise.withResolvers<void>();
     session.opened = promise;
     session.proven = resolve;
-    this.#leases.add(session.lease, now - leaseMs, { leaseMs, account: session.account });
+    this.#leases.add(session.lease, now - leaseMs, { leaseMs });
     this.#leases.tick(now);
     await Promise.race([promise, this.#work.pause(ANSWER_MS)]);
     const { stage } = session;
@@ -802,14 +708,11 @@ const TRIES = 3;
 const RETRY_MS = 200;
 /** Number of answered questions that are kept before they are removed. */
 const ANSWERED_MAX = 1_000;
-/** Unanswered renewals of one account. etcd answers in order, so those of all others wait behind them. */
-export const ASKED_MAX = 500;
 /** A stream that gives this many answers within the time for a call is busy, and does not hang. */
 const PROGRESS_ANSWERS = 100;
 
 interface Renewal extends Timed {
   readonly lease: number;
-  readonly account: string;
   readonly intervalMs: number;
   /** Whether a renewal was requested and not answered. */
   isAsked: boolean;
@@ -841,8 +744,6 @@ export class LeaseRenewal {
    */
   #questions: { readonly renewal: Renewal; readonly sentMs: number }[] = [];
   #answered = 0;
-  /** For each account with unanswered renewals: their number, and the due ones that wait for room. */
-  readonly #accounts = new Map<string, { asked: number; readonly waiting: Set<Renewal> }>();
   /** The number of all answers, and when it last became a multiple of {@link PROGRESS_ANSWERS}. */
   readonly #progress = { answers: 0, atMs: -Infinity };
 
@@ -857,10 +758,10 @@ export class LeaseRenewal {
   }
 
   /** Renews a lease from now on, within each `leaseMs`; it was alive at `sinceMs`. */
-  add(lease: number, sinceMs: number, { leaseMs, account }: { leaseMs: number; account: string }): void {
+  add(lease: number, sinceMs: number, { leaseMs }: { leaseMs: number }): void {
     const intervalMs = leaseMs / TRIES;
     const dueMs = sinceMs + intervalMs;
-    const renewal = { lease, account, intervalMs, isAsked: false, dueMs, heapIndex: -1 };
+    const renewal = { lease, intervalMs, isAsked: false, dueMs, heapIndex: -1 };
     this.#renewals.set(lease, renewal);
     this.#due.add(renewal);
   }
@@ -871,7 +772,6 @@ export class LeaseRenewal {
     if (!renewal) return;
     this.#due.remove(renewal);
     this.#renewals.delete(lease);
-    this.#accounts.get(renewal.account)?.waiting.delete(renewal);
     if (this.#renewals.size === 0) this.close();
   }
 
@@ -895,25 +795,12 @@ export class LeaseRenewal {
     this.#forgetStream();
   }
 
-  /** Sends a renewal, or lets it wait for an answer to its account. */
   #ask(renewal: Renewal, now: number): void {
-    const own = this.#accounts.getOrInsertComputed(renewal.account, () => ({ asked: 0, waiting: new Set() }));
     renewal.isAsked = true;
     this.#schedule(renewal, now + renewal.intervalMs);
-    if (own.asked >= ASKED_MAX) return void own.waiting.add(renewal);
-    own.asked++;
     this.#stream ??= this.#open();
     this.#questions.push({ renewal, sentMs: now });
     this.#stream.ask(renewal.lease);
-  }
-
-  /** Gives the room of an answered renewal to the next one of its account. */
-  #askNext(account: string, now: number): void {
-    const own = this.#accounts.get(account)!;
-    const [next] = own.waiting;
-    own.asked--;
-    if (next && own.waiting.delete(next)) this.#ask(next, now);
-    else if (own.asked === 0) this.#accounts.delete(account);
   }
 
   #open(): KeepAlives {
@@ -937,7 +824,6 @@ export class LeaseRenewal {
     const now = this.#options.clock.now();
     if (question?.renewal.lease !== lease) return this.#startOver(now, "hangs");
     if (++this.#progress.answers % PROGRESS_ANSWERS === 0) this.#progress.atMs = now;
-    this.#askNext(question.renewal.account, now);
     const renewal = this.#renewals.get(lease);
     if (!renewal) return;
     renewal.isAsked = false;
@@ -961,7 +847,6 @@ export class LeaseRenewal {
   #forgetStream(): void {
     this.#stream = undefined;
     this.#questions = [];
-    this.#accounts.clear();
     this.#answered = 0;
   }
 
