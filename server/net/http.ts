@@ -203,7 +203,11 @@ export class HttpServer {
       void connections.scheduler.run(AsyncLocalStorage.bind(() => resolve(this.#route(request, relay))));
     });
     relay.onHangUp = undefined;
-    if (relay.hasHungUp) request.onUnsent?.();
+    if (relay.hasHungUp) {
+      // A half-closed client can still read, and must not see a grant that is being rolled back.
+      relay.destroy();
+      request.onUnsent?.();
+    }
     connections.batch(connections.commit);
     return answer;
   }

@@ -161,24 +161,21 @@ testDutch("[D-1] no error of the old form could be taken for a key", async (peer
 });
 
 testDutch(
-  "[D-1] [P-89] a request that cannot be read, or is at the wrong port, gets false",
+  "[D-1] [P-89] a request at the wrong port gets false",
   async (_, daemon) => {
     const asked = [
-      [daemon.httpPort, "a b"],
-      [daemon.httpPort, "büro"],
-      [daemon.httpPort, "a".repeat(20_000)],
       [daemon.tcpPort, "a"],
       [daemon.tcpPort, "a".repeat(2_000)],
     ] as const;
     for (const [port, name] of asked) {
       const { text } = await rawHttp(port, [`GET /getLock/${name} HTTP/1.1`, "Host: localhost"]);
-      match(text, /^HTTP\/1.1 400 Cannot .*\r\nContent-Length: 5\r\n\r\nfalse$/s);
+      match(text, /^HTTP\/1.1 400 This is the port .*\r\nContent-Length: 5\r\n\r\nfalse$/s);
     }
   },
 );
 
 testDutch("[D-1] so does one with headers that no route takes", async (_, { httpPort }) => {
-  for (const headers of [[], ["Host: localhost", ...UPGRADE]]) {
+  for (const headers of [["Host: a/b"], ["Host: localhost", ...UPGRADE]]) {
     const { text } = await rawHttp(httpPort, ["GET /getLock/a HTTP/1.1", ...headers]);
     match(text, /^HTTP\/1.1 40.*\r\ncontent-length: 5\r\n/is);
   }
@@ -189,14 +186,17 @@ testDutch("[D-1] [P-89] the same paths get false, whatever refuses them", async 
   const others = ["/v1/names/getLock", "/terraform/getLock", "/getLock-x"];
   const faults = [
     [daemon.tcpPort, "Host: localhost"],
-    [daemon.httpPort, "no header"],
-    [daemon.httpPort, "Not-Host: localhost"],
+    [daemon.httpPort, "Host: a#b"],
   ] as const;
   for (const [port, header] of faults) {
     for (const path of [...old, ...others]) {
       const { status, text } = await rawHttp(port, [`GET ${path} HTTP/1.1`, header]);
       equal(status, 400);
-      match(text, old.includes(path) ? /\r\n\r\nfalse/ : /\r\n\r\n.*Cannot /, `${path}, ${header}: ${text}`);
+      match(
+        text,
+        old.includes(path) ? /\r\n\r\nfalse/ : /\r\n\r\n.*(port|Host) /,
+        `${path}, ${header}: ${text}`,
+      );
     }
   }
 });

@@ -138,8 +138,7 @@ Deno.test("[P-89] gob at the port for HTTP is told the right port in gob", async
   await using daemon = await startDaemon(directory.path);
   using socket = await Deno.connect({ port: daemon.httpPort });
   await socket.write(bytesOf(SESSION));
-  const Reason =
-    `Cannot read the request: this port speaks HTTP; TCP clients are served on port ${daemon.tcpPort}`;
+  const Reason = `This port speaks HTTP/1.1. TCP clients are served on port ${daemon.tcpPort}.`;
   const request = { VersionMajor: 0, VersionMinor: 1, Command: 0, LockName: "" };
   const wanted = encoded({ ...request, Result: 3, Reason, IsLocked: false });
   deepEqual(await within("an answer", readCount(socket, wanted.length + 1)), wanted);

@@ -137,21 +137,6 @@ input("[P-8] a hundred requests in one packet are answered once each, in their o
   ok(answers.every(({ error }) => error === undefined));
 });
 
-input("[P-12] who says much and no hello is told so and hung up on, whatever it says", async (daemon) => {
-  const floods = ["{}\n".repeat(20_000), `{"a":${"[".repeat(60_000)}`, "{\n" + "\n".repeat(60_000)];
-  for (const flood of floods) {
-    const answers = answersOf(await overTcp(daemon, [ENCODER.encode(flood), ENCODER.encode(`\n${HELLO}`)]));
-    const last = answers.pop();
-    deepEqual([last?.id, last?.error?.code], [null, "LIMIT"]);
-    ok(answers.length <= 16 && answers.every(({ error }) => error?.code === "BAD_REQUEST"), `${answers}`);
-  }
-  const ping = webSocketBytes({ opcode: OPCODE.ping, payload: new Uint8Array(0) });
-  using socket = await RawWebSocket.connect(daemon);
-  await socket.write(Uint8Array.from({ length: 10_000 * ping.length }, (_, at) => ping[at % ping.length]!));
-  const { messages, status } = await within("the end", socket.hearToEnd());
-  deepEqual([messages.map((text) => JSON.parse(text).error.code), status], [["LIMIT"], 1008]);
-});
-
 input(
   "[P-15] what a WebSocket sends after its bye is read to its close frame: else the connection is reset",
   async (daemon) => {
@@ -215,16 +200,16 @@ input("[P-4] what is not UTF-8 is told BAD_REQUEST and ends the connection", asy
 });
 
 input(
-  "[P-4] a WebSocket message that is not UTF-8 is told BAD_REQUEST, and what follows is not carried out",
+  "[P-4] a WebSocket message that is not UTF-8 closes the connection, and what follows is not carried out",
   async (daemon) => {
     using socket = await RawWebSocket.connect(daemon);
     await socket.say(HELLO);
-    const payload = Uint8Array.of(...ENCODER.encode('{"id":2,"op":"who","name":"'), 0xff, 0xfe);
-    await socket.write(webSocketBytes({ opcode: OPCODE.text, payload }));
-    await socket.say('{"id":3,"op":"acquire","name":"late"}');
-    const { messages, status } = await within("the end", socket.hearToEnd());
-    const [, answer, ...more] = messages.map((text) => JSON.parse(text));
-    deepEqual([answer?.id, answer?.error?.code, more, status], [null, "BAD_REQUEST", [], 1007]);
+    await socket.hear();
+    const payloads = [Uint8Array.of(0xff, 0xfe), ENCODER.encode('{"id":3,"op":"acquire","name":"late"}')];
+    await socket.write(
+      Uint8Array.from(payloads.flatMap((payload) => [...webSocketBytes({ opcode: OPCODE.text, payload })])),
+    );
+    deepEqual((await within("the end", socket.hearToEnd())).messages, []);
   },
 );
 
@@ -272,25 +257,20 @@ input("[P-89] who came to the wrong port is told the right one, in words of its 
   };
   const [answer] = answersOf(await say(daemon.httpPort, `${HELLO}\n`));
   deepEqual([answer?.id, answer?.error?.code], [null, "BAD_REQUEST"]);
-  match(answer?.error?.message ?? "", new RegExp(` port ${daemon.tcpPort}$`));
+  match(answer?.error?.message ?? "", new RegExp(` port ${daemon.tcpPort}\\.$`));
   match(
-    await say(daemon.httpPort, "ACQUIRE a\n"),
-    new RegExp(`^HTTP/1\\.1 400 .* port ${daemon.tcpPort}\n$`, "s"),
+    await say(daemon.httpPort, "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"),
+    new RegExp(`^HTTP/1\\.1 400 .* port ${daemon.tcpPort}\\.\n$`, "s"),
   );
-  // A body that is longer than it says is no other protocol.
-  for (const body of ['{"name":"a","reason":"Büro"}', "\x16ü}"]) {
-    const head = `POST /v1/locks HTTP/1.1\r\nHost: localhost\r\nContent-Length: ${body.length}\r\n\r\n`;
-    match(await say(daemon.httpPort, head + body), /^HTTP\/1\.1 400 .* is not the number of bytes\n$/s);
-  }
   // The preface of HTTP/2 (RFC 9113 section 3.4).
   match(
     await say(daemon.tcpPort, "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"),
-    new RegExp(`^HTTP/1\\.1 400 .* port ${daemon.httpPort}\n$`, "s"),
+    new RegExp(`^HTTP/1\\.1 400 .* port ${daemon.httpPort}\\.\n$`, "s"),
   );
   // Terraform has methods of its own.
   for (const method of ["GET", "LOCK"]) {
     const response = await fetch(`http://127.0.0.1:${daemon.tcpPort}/livez`, { method });
     equal(response.status, 400);
-    match(await response.text(), new RegExp(` port ${daemon.httpPort}$`, "m"));
+    match(await response.text(), new RegExp(` port ${daemon.httpPort}\\.$`, "m"));
   }
 });

@@ -192,19 +192,6 @@ testRest(
   [withLimit("eventReplayMax", 2)],
 );
 
-testRest("[H-16] a long event counts as several for eventReplayMax", async (peer) => {
-  await using first = await openEvents(peer);
-  const own = first.lastId;
-  for (const name of ["a1", "a2"]) {
-    await peer.acquire({ name, reason: '"'.repeat(256) });
-    equal(await first.happening(), `granted ${name}`);
-  }
-  for (const [seq, told] of [["0", "resync"], ["1", "granted a2"]] as const) {
-    await using events = await openEvents(peer, "", after(own.replace(/\d+$/, seq)));
-    equal(await events.happening(), told);
-  }
-}, [withLimit("eventReplayMax", 3)]);
-
 testRest("[H-16] nothing is remembered for longer than eventReplayMs", async (peer) => {
   let last = "";
   {

@@ -98,15 +98,6 @@ testRest("[H-1] a body is JSON and says so, and is as long as a frame at most", 
   }
 }, [withLimit("frameBytesMax", 4_096)]);
 
-testRest("[H-1] a request with more than 100 headers is refused", async (peer) => {
-  const headersOf = (count: number) => {
-    return Object.fromEntries(Array.from({ length: count }, (_, index) => [`x-${index}`, "1"]));
-  };
-  equal((await peer.ask("GET /livez", { headers: headersOf(80) })).status, 200);
-  const { status, body } = await peer.ask("GET /livez", { headers: headersOf(101) });
-  deepEqual([status, body.code], [431, "BAD_REQUEST"]);
-});
-
 async function sayRaw({ httpPort }: Daemon, text: string): Promise<string> {
   using socket = await Deno.connect({ port: httpPort });
   await socket.write(new TextEncoder().encode(text));

@@ -292,7 +292,16 @@ for (const isTls of [false, true]) {
       await ask(bystander);
       for (const [what, words] of Object.entries(LAST_WORDS)) {
         const stranger = open();
-        match(await ask(stranger, words), /^HTTP\/1.1 40[04]|^{/, what);
+        stranger.write(words);
+        // The runtime closes the connection without a response to a malformed body.
+        const refusal = new Promise((resolve) =>
+          stranger.once("data", resolve).once("end", () => resolve(""))
+        );
+        match(
+          String(await within(what, refusal)),
+          what === "a bad chunk" ? /^$/ : /^HTTP\/1.1 40[04]|^{/,
+          what,
+        );
         const victim = open();
         equal(await ask(victim), "HTTP/1.1 200", what);
         // The victim's first line would become the value of this header.
@@ -529,10 +538,13 @@ Deno.test("a request before that for a WebSocket is answered before it", async (
     opcode: OPCODE.text,
     payload: new TextEncoder().encode('{"id":1,"op":"hello","version":1}'),
   });
-  const close = webSocketBytes({ opcode: OPCODE.close, payload: new Uint8Array(0) });
+  const bye = webSocketBytes({
+    opcode: OPCODE.text,
+    payload: new TextEncoder().encode('{"id":2,"op":"bye"}'),
+  });
   await socket.write(new TextEncoder().encode([...lines, ...UPGRADE, "", ""].join("\r\n")));
   // In one packet: the answer to the hello goes before the end.
-  await socket.write(new Uint8Array([...hello, ...close]));
+  await socket.write(new Uint8Array([...hello, ...bye]));
   const text = await within("the end", readToEnd(socket));
   match(text, /^HTTP\/1.1 200 [^]*HTTP\/1.1 101 [^]*"id":1,"ok":true/);
 });

@@ -191,8 +191,8 @@ Deno.test("a wrong port, and a time with a unit, are told with what is wanted in
   await using daemon = await startDaemon(directory.path);
   const wrong = `distrilock://127.0.0.1:${daemon.httpPort}`;
   await rejects(connect(wrong), {
-    message: `Cannot connect to ${wrong}: Cannot read the request: this port speaks HTTP; ` +
-      `TCP clients are served on port ${daemon.tcpPort}`,
+    message: `Cannot connect to ${wrong}: This port speaks HTTP/1.1. ` +
+      `TCP clients are served on port ${daemon.tcpPort}.`,
   });
   await using client = await connect(daemon.url);
   for (const field of ["wait", "ttl", "maxHold", "atLeast"]) {

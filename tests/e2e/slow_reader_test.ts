@@ -186,15 +186,15 @@ for (const [transport, connectDeaf] of Object.entries(DEAF_PEERS)) {
     await eventually("the deaf peer has its lock", async () => (await client.who("job")).heldCount === 1);
     const waiter = client.acquire("job");
     // Grants of 30 MB in all that nobody reads: more than the kernel keeps for both sides.
-    const config = await client.acquire("config");
-    await config.setValue("\u0001".repeat(1_024));
+    const configs = await Promise.all([..."01234"].map((digit) => client.acquire(`config${digit}`)));
+    for (const config of configs) await config.setValue("\u0001".repeat(1_024));
     await deaf.say(Array.from({ length: 5_000 }, (_, index) => {
-      return `{"id":${index + 3},"op":"acquire","name":"config","mode":"PR"}`;
+      return `{"id":${index + 3},"op":"acquire","name":"config${index % 5}","mode":"PR"}`;
     }));
-    await eventually("its waits", async () => (await client.who("config")).waitingCount === 5_000);
-    await config.release();
+    await eventually("its waits", async () => (await client.who("config4")).waitingCount === 1_000);
+    for (const config of configs) await config.release();
     equal((await within("the grant", waiter)).held, true);
-    equal((await client.who("config")).heldCount, 0);
+    equal((await client.who("config0")).heldCount, 0);
     ok(daemon.log.some(({ event, reason }) => event === "connection.cut" && reason === "slow reader"));
     const metrics = await (await fetch(`http://127.0.0.1:${daemon.httpPort}/metrics`)).text();
     match(metrics, /^distrilock_slow_readers_cut_total 1$/m);

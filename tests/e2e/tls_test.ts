@@ -41,7 +41,7 @@ Deno.test({
       connect(`distrilocks://${place}`),
       /want the certificate of its authority \(--ca-file, ca\)$/,
     );
-    await rejects(connect(`distrilock://${place}`), / and speaks TLS, want distrilocks:\/\/$/);
+    await rejects(connect(`distrilock://${place}`), /requires TLS. Connect with distrilocks:\/\/\.$/);
     await using plain = await startDaemon(`${directory.path}/plain`);
     const wrong = [["ws", plain.tcpPort], ["ws", daemon.httpPort], ["wss", plain.httpPort]];
     const hint = /is that its port for HTTP, and does it want ws:\/\/ or wss:/;
@@ -69,7 +69,7 @@ Deno.test({
     await using withTls = await startDaemon(`${directory.path}/tls`, flags, { log });
     await using plain = await startDaemon(`${directory.path}/plain`, [], { log });
     for (
-      const [port, scheme, use] of [[withTls.tcpPort, "distrilocks://", "TCP clients"], [
+      const [port, scheme, use] of [[withTls.tcpPort, "distrilocks://", "TCP"], [
         withTls.httpPort,
         "https://",
         "HTTP",
@@ -79,12 +79,12 @@ Deno.test({
       equal(response.status, 400);
       match(
         await response.text(),
-        new RegExp(`: this is the port for ${use} and speaks TLS, want ${scheme}`),
+        new RegExp(`This ${use} port requires TLS. Connect with ${scheme}`),
       );
       const { id, error } = JSON.parse(await answerTo(port, `${JSON.stringify(HELLO)}\n`));
       deepEqual([id, error.code], [null, "BAD_REQUEST"]);
-      match(await answerTo(port, "\x4b\x7f\x03\x01"), /LockResponse.*and speaks TLS/s, "in gob");
-      match(error.message, new RegExp(`: this is the port for ${use} and speaks TLS, want ${scheme}`));
+      match(await answerTo(port, "\x4b\x7f\x03\x01"), /LockResponse.*requires TLS/s, "in gob");
+      match(error.message, new RegExp(`This ${use} port requires TLS. Connect with ${scheme}`));
     }
     for (const port of [plain.tcpPort, plain.httpPort]) {
       // The beginning of a record with a ClientHello is answered by a fatal alert: protocol_version.
@@ -97,8 +97,8 @@ Deno.test({
     const kinds = new Set(logged.map((line) => JSON.stringify(line)));
     deepEqual([...kinds].sort(), [
       '["http.wrong_port","TLS"]',
+      '["http.wrong_port","gob"]',
       '["http.wrong_port","no TLS"]',
-      '["http.wrong_port","the protocol of TCP clients"]',
       '["tcp.wrong_port","TLS"]',
       '["tcp.wrong_port","no TLS"]',
     ]);
@@ -484,7 +484,7 @@ Deno.test({
     const place = { hostname: "localhost", port: daemon.httpPort, caCerts: [daemon.ca] };
     const old = await Deno.connectTls({ ...place, alpnProtocols: ["http/1.0"] });
     await old.write(new TextEncoder().encode("GET /livez HTTP/1.0\r\n\r\n"));
-    match(await within("the answer", new Response(old.readable).text()), /^HTTP\/1.1 200 /);
+    match(await within("the answer", new Response(old.readable).text()), /^HTTP\/1.0 200 /);
   },
 });
 

@@ -179,6 +179,8 @@ class EventStream implements SessionListener {
    */
   #tell(reader: ResponseStream, { access, seq }: Position): void {
     if (!this.#session) return reader.end();
+    // A previous reader that is behind would keep its unsent events in memory.
+    if (this.unsentBytes > 0) this.#reader?.abort();
     this.#stopTelling();
     this.#session.access = access;
     this.#reader = reader;

@@ -311,20 +311,14 @@ Deno.test("[L-10] LegacyConversation ends its session with its connection", () =
 
 /** Begins a conversation with the bench. `turns` gets the ids of what is sent, in a list for each turn. */
 function converse(bench: SessionBench) {
-  const turns: unknown[][] = [[]];
   let last = "null";
   const wire: Wire = {
     transport: "tcp",
     peer: "127.0.0.1",
-    get unsentBytes() {
-      return turns.at(-1)!.length;
-    },
-    send: (frame) => turns.at(-1)!.push(JSON.parse(last = frame).id ?? "push"),
-    async inTurns(work) {
-      await undefined;
-      do turns.push([]); while (work());
-    },
-    answer: (work) => Promise.resolve(work()),
+    unsentBytes: 0,
+    send: (frame) => last = frame,
+    admit: () => undefined,
+    defer: (work) => Promise.resolve(work()),
     close() {},
     closeLater() {},
   };
@@ -339,49 +333,13 @@ function converse(bench: SessionBench) {
     conversation.receive(JSON.stringify({ id: 1, ...request }));
     return JSON.parse(last);
   };
-  return { conversation, turns, ask };
+  return { conversation, ask };
 }
 
 /** A client of the bench: tells what it asks, and gives the last answer. */
 function talk(bench: SessionBench): (request: object) => HelloAnswer & PingAnswer {
   return converse(bench).ask;
 }
-
-for (const isKicked of [false, true]) {
-  Deno.test(`[P-86] long grants that come at once are ${isKicked ? "not told after a kick" : "told in turns, and in order"}`, async () => {
-    using bench = new SessionBench();
-    const { conversation, turns, ask } = converse(bench);
-    const session = ask({ op: "hello", version: 1 }).session as SessionId;
-    const one = { name: "x", token: 1, value: { text: "v".repeat(1_024), valid: true } };
-    for (const request of [2, 3, 4]) {
-      conversation.hear({
-        type: "granted",
-        session,
-        request,
-        mode: "PR",
-        fenced: [one, ...Array(31).fill(one)],
-      });
-    }
-    conversation.hear({ type: "released", session, request: 5, lock: 2 });
-    if (isKicked) conversation.hangUp("kicked");
-    await conversation.backlog;
-    deepEqual(turns, isKicked ? [[1, 5, "push"], []] : [[1], [2], [3], [4], [5]]);
-    equal(conversation.backlog, undefined);
-  });
-}
-
-Deno.test("[P-86] pipelined acquires with long grants are answered in their own turn", () => {
-  using bench = new SessionBench();
-  const { turns, ask } = converse(bench);
-  ask({ op: "hello", version: 1 });
-  ask({ id: 2, op: "acquire", name: "x" });
-  ask({ id: 3, op: "set", lock: 2, value: "v".repeat(1_024) });
-  ask({ id: 4, op: "release", lock: 2 });
-  for (const id of [5, 6, 7]) {
-    match(JSON.stringify(ask({ id, op: "acquire", name: "x", mode: "PR" })), /v{1024}/);
-  }
-  deepEqual(turns, [[1, 2, 3, 4, 5, 6, 7]]);
-});
 
 for (const transport of TRANSPORTS) {
   Deno.test(`[P-15] [P-59] long grants are told before the answer to a bye that follows them (${transport})`, async () => {

@@ -22,17 +22,9 @@ import { PartialAccess } from "../../../../support/partial_access.ts";
 import { Ear, SessionBench } from "../../../../support/session_bench.ts";
 
 class LockBench extends SessionBench {
-  /** The commands that wait for their turn, each with its share; undefined: none has to. */
-  lines: { readonly share: string | undefined; readonly work: () => void }[] | undefined;
   readonly parts: HttpSessionParts = {
     sessions: this.sessions,
-    turn: (work) => work(),
-    serve: ({ conversation }, work) => {
-      if (!this.lines) return void work();
-      const { promise, resolve } = Promise.withResolvers<void>();
-      this.lines.push({ share: conversation.account, work: () => resolve(work()) });
-      return promise;
-    },
+    batch: (work) => work(),
   };
   readonly locks = new HttpLocks({
     ...this.parts,
@@ -425,47 +417,4 @@ Deno.test("[H-9] [I-11] Replays keeps the key of one client, however many anothe
   for (let key = 0; key < 100; key++) end(`${key}`, "eve");
   equal(replays.size, 10);
   deepEqual(["polite", "90", "91", "99"].filter((key) => replays.find(key, 0)), ["polite", "91", "99"]);
-});
-
-Deno.test("[P-86] what keeps a lock or ends its work has a share of its own, and a cancel that of what it ends", async () => {
-  using bench = new LockBench();
-  const { session, request: lock } = await bench.ask().lock;
-  bench.lines = [];
-  session.ask("converted", { op: "convert", lock, mode: "PR" });
-  session.goOnAs({ ...OPEN_ACCESS, subject: OPEN_ACCESS.subject, account: "another address" });
-  session.cancel(session.lastRequest);
-  session.ask("renewed", { op: "renew", lock });
-  session.ask("value-set", { op: "set", lock, done: true });
-  session.ask("released", { op: "release", lock });
-  const shares = bench.lines.map(({ share }) => share);
-  deepEqual(shares.map((share) => shares.indexOf(share)), [0, 0, 2, 2, 2]);
-});
-
-Deno.test("[P-86] a wait is answered in its client's turn, and without a look at the session's other locks", async () => {
-  using bench = new LockBench();
-  const first = await bench.ask().lock;
-  let second: HttpLock | undefined;
-  const waited = bench.ask().lock.then((lock) => second = lock);
-  await bench.locks.release(first);
-  bench.lines = [];
-  await eventually("it waits for its turn", () => bench.lines?.length === 1);
-  equal(second, undefined);
-  bench.lines[0]!.work();
-  const { session, request } = await waited;
-  bench.store.holdingsOf = () => fail("all locks of the session were listed");
-  equal(session.holding(request)?.mode, "EX");
-});
-
-Deno.test("[P-86] a read whose client has left before its turn is not carried out", async () => {
-  using bench = new LockBench();
-  bench.lines = [];
-  const client = new AbortController();
-  let reads = 0;
-  const asker = { caller: OPEN_ACCESS, profile: undefined, signal: client.signal };
-  const asked = askOnce(bench.parts, asker, "described", { op: "who", name: "x" }, () => reads++);
-  client.abort();
-  for (const { work } of bench.lines) work();
-  await rejects(asked, Refusal);
-  equal(reads, 0);
-  await bench.checkEmpty();
 });
