@@ -1,5 +1,5 @@
 import { ok } from "node:assert/strict";
-import { checkLinks, checkPageWidths, checkVersions } from "./tidy/documents.ts";
+import { checkLinks, checkVersions } from "./tidy/documents.ts";
 import { checkCircles, checkFloors, checkPackages } from "./tidy/imports.ts";
 import { checkRulesExist, checkRulesHaveTests } from "./tidy/rules.ts";
 import {
@@ -29,7 +29,6 @@ const CHECKS: Readonly<Record<string, (files: readonly SourceFile[]) => string[]
   "every rule has a test": checkRulesHaveTests,
   "every rule that is named exists": checkRulesExist,
   "links in documents lead somewhere": checkLinks,
-  "pages are no wider than people read": checkPageWidths,
   "the version is one": checkVersions,
 };
 

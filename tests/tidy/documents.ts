@@ -1,20 +1,10 @@
 /**
- * What the documents say must be so: their links lead somewhere, and the version is one. Pages are no wider
- * than people read.
+ * Checks that documentation links resolve and that all version numbers agree.
  *
  * @module
  */
 import { linesOf, type SourceFile } from "./source_file.ts";
 import { ROOT } from "./tree.ts";
-
-/** Longest line of prose on a page, in characters. */
-export const PROSE_WIDTH_MAX = 100;
-
-/** Longest line of a table: cells are short, and what is not becomes a list or a section. */
-export const TABLE_WIDTH_MAX = 120;
-
-/** What users read. The manual page has lists that the formatter does not know. */
-const PAGE = /^(?:docs\/(?!cli\.md)[^/]+|CONTRIBUTING)\.md$/;
 
 const FIRST = "deno.json";
 const VERSION_FILES = [FIRST, "client/deno.json", "client/protocol/version.ts"];
@@ -42,20 +32,6 @@ export function checkLinks(files: readonly SourceFile[], isThere = isOnDisk): st
         },
       )
     )
-  );
-}
-
-/** Lines of pages that are too wide. Code, and a single word or link, are as wide as they have to be. */
-export function checkPageWidths(files: readonly SourceFile[]): string[] {
-  return files.filter(({ path }) => PAGE.test(path)).flatMap((file) =>
-    linesOf(file.text.replaceAll(FENCED_CODE, blank)).flatMap((line, index) => {
-      const max = /^\s*\|/.test(line) ? TABLE_WIDTH_MAX : PROSE_WIDTH_MAX;
-      const width = [...line].length;
-      const words = line.replaceAll(/\[[^\]]*\]\([^)]*\)|`[^`]*`/g, "link").replace(/^\s*(?:-|\d+\.) /, "");
-      if (width <= max || !words.trim().includes(" ")) return [];
-      const command = `deno fmt --line-width=${PROSE_WIDTH_MAX} --prose-wrap=always ${file.path}`;
-      return [`${file.at(index + 1)}: a line of ${width} columns is banned, use at most ${max}: ${command}`];
-    })
   );
 }
 

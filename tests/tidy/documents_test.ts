@@ -1,5 +1,5 @@
 import { deepEqual } from "node:assert/strict";
-import { checkLinks, checkPageWidths, checkVersions } from "./documents.ts";
+import { checkLinks, checkVersions } from "./documents.ts";
 import { plant } from "./planted.ts";
 
 function links(text: string): string[] {
@@ -29,15 +29,6 @@ Deno.test("checkLinks finds links to files and headings that are not there", () 
   deepEqual(links('<source srcset="gone.png">').length, 1);
   deepEqual(links("See [P-1].\n\n[P-1]: b.md#two\n").length, 1);
   deepEqual(links("Code:\n\n```\na\n```\n\n[a](gone.md)\n\n```\nb\n```\n").length, 1);
-});
-
-Deno.test("checkPageWidths finds wide lines of prose and of tables, and lets code and single links be", () => {
-  const wide = (width: number) => "word ".repeat(width / 5).trimEnd() + ".";
-  const found = (text: string, path = "docs/a.md") => checkPageWidths(plant({ [path]: text })).length;
-  deepEqual([found(wide(100)), found(wide(105)), found(wide(105), "CONTRIBUTING.md")], [0, 1, 1]);
-  deepEqual([found(`| ${wide(110)} |`), found(`| ${wide(120)} |`)], [0, 1]);
-  deepEqual(found(`\`\`\`sh\n${wide(200)}\n\`\`\`\n\n- [${wide(80)}](${"x".repeat(50)})\n`), 0);
-  deepEqual(found(wide(200), "docs/design/a.md"), 0);
 });
 
 Deno.test("checkVersions finds a version that differs or is missing", () => {

@@ -10,10 +10,10 @@ type Words = Readonly<Record<string, string>>;
 
 /** Files that only decide: events and `now` in, effects out. */
 const PURE =
-  /^(?:client\/protocol\/|client\/errors\.ts$|server\/lock\/|server\/dialect\/|server\/http\/openapi\.ts$|server\/observe\/(?:health|metrics|name_classes|tallies)\.ts$|server\/web\/(?:board|words)\.js$)/;
+  /^(?:client\/protocol\/|client\/errors\.ts$|server\/lock\/|server\/api\/(?:native|conversation|compat\/(?:original|godistlock)|rest\/openapi)\.ts$|server\/observe\/(?:health|metrics|name_classes|tallies)\.ts$|server\/web\/(?:board|words)\.js$)/;
 
 /** Files that may talk to people directly. */
-const TALKS = /^(?:client\/cli\/|tools\/|server\/(?:main\.ts$|commands\/)|examples\/|tests\/)/;
+const TALKS = /^(?:client\/cli\/|tools\/|server\/(?:main\.ts$|cli\/)|examples\/|tests\/)/;
 
 const EDGE = "an effect that the caller carries out";
 const NOW = "the `now` argument";

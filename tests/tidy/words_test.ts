@@ -44,7 +44,8 @@ Deno.test("checkPurity looks at pure files only, and at their code only", () => 
   const paths = [
     "client/protocol/a.ts",
     "server/lock/a.ts",
-    "server/api/a.ts",
+    "server/api/native.ts",
+"server/api/compat/original.ts",
     "client/errors.ts",
   ];
   deepEqual(paths.filter(where), paths);
