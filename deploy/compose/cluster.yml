@@ -14,6 +14,9 @@ x-etcd-environment: &etcd-environment
   ETCD_LISTEN_CLIENT_URLS: http://0.0.0.0:2379
   ETCD_LISTEN_PEER_URLS: http://0.0.0.0:2380
   ETCD_DATA_DIR: /etcd-data
+  # etcd keeps all history by default, which fills its 2 GiB quota in about a week at 10 locks per second.
+  ETCD_AUTO_COMPACTION_MODE: periodic
+  ETCD_AUTO_COMPACTION_RETENTION: 1m
 
 x-daemon: &daemon
   image: distrilock:0.1.0

@@ -60,6 +60,7 @@ interface Compose {
       {
         image: string;
         command?: string[];
+        environment?: Record<string, string>;
         depends_on?: string[];
         volumes?: string[];
         stop_grace_period?: string;
@@ -198,6 +199,15 @@ Deno.test("the Compose files name services, volumes and images that are there, a
   deepEqual(Object.keys(yaml<Compose>("deploy/compose/cluster.yml").services).length, 8);
   ok(yaml("deploy/compose/prometheus.yml") && yaml("deploy/grafana/provisioning/datasource.yml"));
   ok(yaml("deploy/grafana/provisioning/dashboards.yml"));
+});
+
+Deno.test("every etcd member in the Compose cluster compacts its history", () => {
+  const { services } = yaml<Compose>("deploy/compose/cluster.yml");
+  for (const name of ["etcd1", "etcd2", "etcd3"]) {
+    const environment = services[name]?.environment ?? {};
+    equal(environment.ETCD_AUTO_COMPACTION_MODE, "periodic", name);
+    equal(environment.ETCD_AUTO_COMPACTION_RETENTION, "1m", name);
+  }
 });
 
 const MANIFESTS = ["deploy/kubernetes/one.yaml", "deploy/kubernetes/three.yaml"];
