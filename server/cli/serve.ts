@@ -287,7 +287,7 @@ async function startMember(
     membership: new GrpcMembership({ ...options, endpoints: others }),
     async status() {
       const [said] = await own.status();
-      return said && "version" in said ? said : undefined;
+      return said && "hasLeader" in said ? said : undefined;
     },
     log,
     onBroken,

@@ -1,14 +1,21 @@
 /**
  * Examines an etcd cluster: reads the status of each member, and creates a lease with a key.
  *
- * Source: etcd's change logs: 3.4.31 and 3.5.13 (a deposed leader may not end leases), 3.4.38 and 3.5.23 (a
- * renewal may not succeed for a lease that was revoked); https://etcd.io/docs/v3.5/op-guide/maintenance/
- * (space quota, compaction, defragmentation).
+ * Source: etcd's change logs: 3.4.31 and 3.5.13 (a deposed leader may not end leases), 3.4.38, 3.5.23 and
+ * 3.6.5 (a renewal may not succeed for a lease that was revoked);
+ * https://etcd.io/docs/v3.5/op-guide/maintenance/ (space quota, compaction, defragmentation).
  *
  * @module
  */
 import { SYSTEM_CLOCK } from "../../runtime/clock.ts";
-import { EtcdFault, type MemberStatus, put, remove } from "../etcd/calls.ts";
+import {
+  type EndpointStatus,
+  EtcdFault,
+  type MemberHealth,
+  type MemberStatus,
+  put,
+  remove,
+} from "../etcd/calls.ts";
 import type { GrpcCalls } from "../etcd/grpc_calls.ts";
 import { type Finding, findings } from "./finding.ts";
 
@@ -23,7 +30,7 @@ const QUOTA_SHARE = 0.8;
 /** Reports a mostly empty database from this size on, in bytes. */
 const HOLLOW_BYTES = 2 ** 28;
 /** The first patch release with reliable leases, by minor version of version 3. */
-const SOUND: Readonly<Record<number, number>> = { 4: 38, 5: 23 };
+const SOUND: Readonly<Record<number, number>> = { 4: 38, 5: 23, 6: 5 };
 
 /** Examines a cluster; `prefix` is that of all keys. */
 export async function examineCluster(calls: GrpcCalls, prefix: string): Promise<Finding[]> {
@@ -58,7 +65,7 @@ async function orFault<T>(work: () => Promise<T>): Promise<T | EtcdFault> {
 /** The state of a cluster. */
 export interface ClusterState {
   /** The member behind each endpoint, or why it does not answer. */
-  readonly members: readonly (MemberStatus | { readonly endpoint: string; readonly fault: EtcdFault })[];
+  readonly members: readonly EndpointStatus[];
   /** Whether the alarm for a full database is raised; undefined: unknown. */
   readonly isFull: boolean | undefined;
   /** The duration of the trial (a lease, a write and their end) in milliseconds; or why it failed. */
@@ -67,20 +74,30 @@ export interface ClusterState {
 
 /** Judges the state of a cluster. Pure. */
 export function judgeCluster({ members, isFull, trial }: ClusterState): Finding[] {
-  const answering = members.filter((member) => !("fault" in member)) as MemberStatus[];
+  const answering = members.filter((member) => "hasLeader" in member);
+  const detailed = members.filter((member) => "version" in member);
   return [
     judgeMembers(members, answering),
-    ...answering.map(judgeVersion),
-    ...answering.map(judgeSpace),
-    ...answering.filter(({ errors }) => errors.length > 0).map(({ endpoint, errors }) =>
+    ...detailed.map(judgeVersion),
+    ...detailed.map(judgeSpace),
+    ...detailed.filter(({ errors }) => errors.length > 0).map(({ endpoint, errors }) =>
       findings("errors").warn(`${endpoint} says: ${errors.join(", ")}`)
     ),
+    ...skippedChecks(answering.filter((member) => !("version" in member))),
     judgeAlarm(isFull),
     judgeTrial(trial),
   ];
 }
 
-function judgeMembers(members: ClusterState["members"], answering: readonly MemberStatus[]): Finding {
+/** Lists the checks that cannot run on members that denied the `Status` call. */
+function skippedChecks(restricted: readonly MemberHealth[]): Finding[] {
+  if (restricted.length === 0) return [];
+  const endpoints = restricted.map(({ endpoint }) => endpoint).join(", ");
+  const text = `requires an --etcd-user with the root role on ${endpoints}`;
+  return ["version", "space", "errors"].map((check) => findings(check).skip(text));
+}
+
+function judgeMembers(members: ClusterState["members"], answering: readonly MemberHealth[]): Finding {
   const { ok, warn, fail } = findings("members");
   const silent = members.flatMap((member) =>
     "fault" in member ? [`${member.endpoint} (${member.fault.message})`] : []
@@ -117,13 +134,10 @@ function judgeVersion({ endpoint, version }: MemberStatus): Finding {
     return warn(`${endpoint} has version ${JSON.stringify(version)}, which is unknown`);
   }
   const text = `${endpoint} has ${version}`;
-  const advice = "use 3.5.23 or later";
+  const advice = major === 3 && minor === 6 ? "use 3.6.5 or later" : "use 3.5.23 or later";
   if (major < 3 || (major === 3 && minor < 4)) return fail(`${text}, which cannot do what is needed`, advice);
   if (major > 3 || patch >= (SOUND[minor] ?? 0)) return ok(text);
-  return warn(
-    `${text}, in which a lease may be renewed that is over, or end early when its leader was cut off or its disk hung`,
-    advice,
-  );
+  return warn(`${text}, which has known lease bugs: renewing a revoked lease may succeed`, advice);
 }
 
 function judgeSpace({ endpoint, dbBytes, dbBytesInUse }: MemberStatus): Finding {

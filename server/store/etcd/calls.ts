@@ -98,18 +98,28 @@ export interface ChangeListener {
   ended(fault: EtcdFault): void;
 }
 
-/** The state of one member, as reported by itself. */
-export interface MemberStatus {
+/** What any etcd user can learn about a member. */
+export interface MemberHealth {
   readonly endpoint: string;
   /** The id of its cluster, in hexadecimal. */
   readonly clusterId: string;
+  readonly hasLeader: boolean;
+}
+
+/** A member's `Status` response. Some etcd releases (3.5.30, 3.6.0 to 3.6.11) restrict this call to root. */
+export interface MemberStatus extends MemberHealth {
   readonly version: string;
   readonly dbBytes: number;
   readonly dbBytesInUse: number;
   readonly revision: number;
-  readonly hasLeader: boolean;
   readonly errors: readonly string[];
 }
+
+/** The full status of an endpoint, only its health if `Status` is denied, or why it did not respond. */
+export type EndpointStatus = MemberStatus | MemberHealth | {
+  readonly endpoint: string;
+  readonly fault: EtcdFault;
+};
 
 /**
  * The calls of the store to etcd. Each ends within the call deadline, with an answer or an
@@ -133,7 +143,7 @@ export interface EtcdCalls {
     listener: ChangeListener,
   ): Disposable;
   /** Returns the status of the member behind each endpoint, or why it does not answer. */
-  status(): Promise<readonly (MemberStatus | { readonly endpoint: string; readonly fault: EtcdFault })[]>;
+  status(): Promise<readonly EndpointStatus[]>;
   /** Whether the cluster has raised the alarm for a full database. */
   isFull(): Promise<boolean>;
   /** Aborts all calls and streams. */

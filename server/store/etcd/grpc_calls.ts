@@ -21,6 +21,7 @@ import {
   type Change,
   type ChangeListener,
   type Comparison,
+  type EndpointStatus,
   type Entry,
   type EtcdCalls,
   EtcdFault,
@@ -212,9 +213,29 @@ export class GrpcCalls implements EtcdCalls {
           errors,
         } satisfies MemberStatus;
       } catch (error) {
-        return { endpoint: url, fault: faultOf(error, url) };
+        const fault = faultOf(error, url);
+        return fault.reason === "denied" ? await this.#probe(endpoint) : { endpoint: url, fault };
       }
     }));
+  }
+
+  /**
+   * Checks a member without `Status`. An empty transaction requires no permission and is served locally. With
+   * the `hasleader` header, a member that has no leader rejects the transaction as unavailable.
+   */
+  async #probe({ url, kv }: Endpoint): Promise<EndpointStatus> {
+    const send = (headers: HeadersInit) =>
+      this.#endpoints.ask((options) => kv.txn({}, { ...options, headers }));
+    try {
+      const { header } = await send({});
+      const hasLeader = await send({ hasleader: "true" }).then(() => true, (error) => {
+        if (codeOf(error) === Code.Unavailable) return false;
+        throw error;
+      });
+      return { endpoint: url, clusterId: (header?.clusterId ?? 0n).toString(16), hasLeader };
+    } catch (error) {
+      return { endpoint: url, fault: faultOf(error, url) };
+    }
   }
 
   isFull(): Promise<boolean> {

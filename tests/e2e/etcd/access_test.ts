@@ -77,8 +77,8 @@ async function restart({ members: [member] }: EtcdCluster, client: Client): Prom
 }
 
 /** What etcd's JSON gateway answers to a question about users. */
-async function askAuth({ urls }: EtcdCluster, what: string, body: object, token?: string) {
-  const response = await fetch(`${urls}/v3/auth/${what}`, {
+async function askAuth({ members }: EtcdCluster, what: string, body: object, token?: string) {
+  const response = await fetch(`${members[0]!.url}/v3/auth/${what}`, {
     method: "POST",
     body: JSON.stringify(body),
     headers: token === undefined ? {} : { authorization: token },
@@ -119,9 +119,9 @@ function userFlags(directory: string, user: string): string[] {
   return ["--etcd-user", user, "--etcd-password-file", file];
 }
 
-function login({ urls }: EtcdCluster, name: string): GrpcCalls {
+function login({ members }: EtcdCluster, name: string): GrpcCalls {
   const user = { name, password: () => `${name}-secret` };
-  return new GrpcCalls({ endpoints: [urls], callMs: 2_000, user });
+  return new GrpcCalls({ endpoints: [members[0]!.url], callMs: 2_000, user });
 }
 
 Deno.test({
@@ -515,6 +515,30 @@ Deno.test({
     deepEqual([await warns(), await warns(...user)], [false, true]);
     await enableUsers(cluster);
     equal(await warns(...user), false);
+  },
+});
+
+Deno.test({
+  name: "a non-root etcd user sees which members respond and whether they have a leader",
+  ignore: NO_ETCD !== undefined,
+  async fn() {
+    using directory = temporaryDirectory();
+    await using cluster = await EtcdCluster.start({ flags: ["--bcrypt-cost", "4"] });
+    await enableUsers(cluster);
+    const flags = ["--etcd", cluster.urls, ...userFlags(directory.path, "distrilock")];
+    const { text, exitCode } = await runDoctor(flags, () => undefined);
+    equal(exitCode, 0, text);
+    match(text, /ok\s+members\s+3 of 3 endpoints/);
+
+    using stack = new DisposableStack();
+    const calls = stack.adopt(login(cluster, "distrilock"), (calls) => calls.close());
+    const hasLeader = async () => {
+      const [member] = await calls.status();
+      return member && "hasLeader" in member ? member.hasLeader : undefined;
+    };
+    await eventually("the member reports a leader", hasLeader);
+    await Promise.all(cluster.members.slice(1).map((member) => member.kill()));
+    await eventually("the member reports no leader", async () => await hasLeader() === false);
   },
 });
 

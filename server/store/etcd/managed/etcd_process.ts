@@ -34,6 +34,8 @@ const VERSION_LEAST = [3, 4] as const;
 const MESSAGES_MAX = 5;
 /** Log levels that are forwarded. Warnings about unreachable members would come every few seconds. */
 const LOUD = new Set(["error", "dpanic", "panic", "fatal"]);
+/** Log fields that are dropped. The others carry details, such as the name of a rejected variable. */
+const LOG_METADATA = new Set(["ts", "caller", "logger", "stacktrace"]);
 /** Time limit for a regular stop, in milliseconds: it may have to transfer its leadership. */
 const STOP_MS = 5_000;
 
@@ -188,9 +190,13 @@ function parseLine(
   line: string,
 ): { readonly level?: string; readonly said: string; readonly isFault: boolean } {
   try {
-    const { level, msg, error } = JSON.parse(line);
+    const { level, msg, error, ...fields } = JSON.parse(line);
     const isFault = typeof error === "string";
-    if (typeof msg === "string") return { level, said: isFault ? `${msg}: ${error}` : msg, isFault };
+    if (typeof msg === "string") {
+      const details = Object.entries(fields).filter(([key]) => !LOG_METADATA.has(key))
+        .map(([key, value]) => `${key}=${JSON.stringify(value)}`);
+      return { level, said: [isFault ? `${msg}: ${error}` : msg, ...details].join(" "), isFault };
+    }
   } catch (error) {
     if (!(error instanceof SyntaxError)) throw error;
   }

@@ -17,7 +17,7 @@
 import { setTimeout as rest } from "node:timers/promises";
 import type { Log } from "../../../runtime/log.ts";
 import { isOfSystem } from "../../../runtime/system_error.ts";
-import { EtcdFault, type MemberStatus } from "../calls.ts";
+import { EtcdFault, type MemberHealth } from "../calls.ts";
 import type { ClusterMember, Membership } from "../grpc_calls.ts";
 import { checkPorts, type End, EtcdProcess, type MemberDirectory } from "./etcd_process.ts";
 import {
@@ -58,7 +58,7 @@ export interface MemberParts {
   /** Changes the members of the cluster, through the other ones. */
   readonly membership: Membership;
   /** Returns the status of this member. */
-  readonly status: () => Promise<MemberStatus | undefined>;
+  readonly status: () => Promise<MemberHealth | undefined>;
   readonly log: Log;
   /** Called with internal errors. */
   readonly onBroken: (error: unknown) => void;

@@ -52,12 +52,28 @@ Deno.test("judgeCluster finds an endpoint that is of another cluster, also when 
 });
 
 Deno.test("judgeCluster knows in which versions leases are sound", () => {
-  const verdicts = ["3.3.27", "3.4.23", "3.4.38", "3.5.22", "3.5.23", "3.6.0", "4.0.1", "dev"].map(
+  const verdicts = ["3.3.27", "3.4.23", "3.4.38", "3.5.22", "3.5.23", "3.6.5", "4.0.1", "dev"].map(
     (version) => {
       return complaints({ members: [{ version }, {}, {}] }).join();
     },
   );
   deepEqual(verdicts, ["version fail", "version warn", "", "version warn", "", "", "", "version warn"]);
+});
+
+Deno.test("judgeCluster warns about the lease bug in etcd 3.6.0 to 3.6.4, and recommends 3.6.5", () => {
+  for (const version of ["3.6.0", "3.6.4"]) {
+    const found = judgeCluster({ members: [{ ...HEALTHY, version }], isFull: false, trial: 5 });
+    const finding = found.find(({ check }) => check === "version");
+    deepEqual([finding?.verdict, finding?.advice], ["warn", "use 3.6.5 or later"]);
+  }
+});
+
+Deno.test("judgeCluster lists the checks that it skips when etcd restricts Status to root", () => {
+  const members = ["a", "b", "c"].map((endpoint) => ({ endpoint, clusterId: "abc", hasLeader: true }));
+  deepEqual(
+    judgeCluster({ members, isFull: false, trial: 5 }).map(({ check, verdict }) => `${check} ${verdict}`),
+    ["members ok", "version skip", "space skip", "errors skip", "alarm ok", "trial ok"],
+  );
 });
 
 Deno.test("judgeCluster looks at the room that there is", () => {
