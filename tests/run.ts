@@ -1,17 +1,23 @@
 /**
- * Runs all tests but those of NFS. With `--short` it makes a short run (`support/short_run.ts`) of those that
- * need no other program. Other arguments go to `deno test`.
+ * The test runner: `deno run -A tests/run.ts [--short | --smoke] [PATH…] [--filter TEXT] [--FLAG=VALUE…]`.
  *
- * Deno loads and compiles the sources anew for each file of tests, which is a third of the cost of those that
- * need no other program. So these are imported by a few modules, one for each job. They come last: they keep
- * the processors busy while the last of the others wait for their programs.
+ * - By default, runs every test except the NFS tests (`deno task nfs`).
+ * - `--short` samples the exhaustive sweeps (`support/short_run.ts`) and leaves out `tests/e2e/`.
+ * - `--smoke` runs the smoke tests (`support/smoke.ts`), and fails if one is missing or skipped.
+ * - Paths of files or folders replace the default selection. Other flags are passed to `deno test`.
+ *
+ * Deno loads and compiles the sources again for each test file, which costs more than most unit tests do. The
+ * files outside `tests/e2e/` are therefore merged into one module per job. These modules run last, so they keep
+ * the CPUs busy while the last end-to-end tests wait for their subprocesses.
  *
  * @module
  */
 import { globSync } from "node:fs";
+import { join, resolve } from "node:path";
+import { fileURLToPath } from "node:url";
+import { SMOKE_TAG, uncoveredAreas } from "./support/smoke.ts";
 
 const ROOT = new URL("../", import.meta.url);
-const NEEDS_NO_PROGRAM = /^tests\/(tidy|unit|conformance)/;
 /** Fails a test that hangs, and cancels the rest of its module. Deno has no limit for all tests of a run. */
 const DEADLINE = `
 let timer;
@@ -21,33 +27,67 @@ Deno.test.afterEach(() => clearTimeout(timer));
 `;
 
 const isShort = Deno.args.includes("--short");
-// Tests wait for sockets and programs, so there are more jobs than processors.
-const jobs = Number(Deno.env.get("DENO_JOBS") ?? navigator.hardwareConcurrency + (isShort ? 4 : 1));
-const files = globSync("tests/**/*_test.ts", { cwd: ROOT }).filter((path) =>
-  !path.startsWith("tests/e2e/nfs/")
-);
-const plain = files.filter((path) => NEEDS_NO_PROGRAM.test(path)).sort();
-const others = isShort ? [] : files.filter((path) => !plain.includes(path)).sort();
+const isSmoke = Deno.args.includes("--smoke");
+const args = Deno.args.filter((arg) => arg !== "--short" && arg !== "--smoke");
+const isPath = (arg: string, index: number) => !arg.startsWith("-") && args[index - 1] !== "--filter";
+const paths = args.filter(isPath);
+const flags = args.filter((arg, index) => !isPath(arg, index));
+
+const ALL_FILES = globSync("tests/**/*_test.ts", { cwd: ROOT }).sort();
+const isEndToEnd = (file: string) => file.startsWith("tests/e2e/");
+
+function filesUnder(path: string): string[] {
+  const files = ALL_FILES.filter((file) =>
+    join(fileURLToPath(ROOT), file, "/").startsWith(`${resolve(path)}/`)
+  );
+  if (files.length > 0) return files;
+  console.error(`No test files found in ${path}.`);
+  Deno.exit(1);
+}
+
+function selectFiles(): string[] {
+  if (paths.length > 0) return [...new Set(paths.flatMap(filesUnder))];
+  if (isSmoke) {
+    return ALL_FILES.filter((file) => Deno.readTextFileSync(new URL(file, ROOT)).includes(SMOKE_TAG));
+  }
+  return ALL_FILES.filter((file) => isShort ? !isEndToEnd(file) : !file.startsWith("tests/e2e/nfs/"));
+}
+
+const files = selectFiles();
+const [isolated, merged] = [files.filter(isEndToEnd), files.filter((file) => !isEndToEnd(file))];
+// Tests wait for sockets and subprocesses, so there are more jobs than CPUs. An NFS guest needs a whole CPU.
+const hasGuest = files.some((file) => file.startsWith("tests/e2e/nfs/"));
+const extraJobs = hasGuest ? 0 : isolated.length > 0 ? 1 : 4;
+const jobs = Number(Deno.env.get("DENO_JOBS") ?? navigator.hardwareConcurrency + extraJobs);
 
 const folder = Deno.makeTempDirSync({ prefix: "distrilock-tests-" });
-/** Writes a module that imports files of tests. Deno keeps the order of modules only within one folder. */
+/** Writes a module that imports test files. Deno keeps the order of modules only within one folder. */
 function moduleOf(name: string, files: readonly string[]): string {
   const path = `${folder}/${name}.js`;
   Deno.writeTextFileSync(path, files.map((file) => `import "${new URL(file, ROOT)}";\n`).join("") + DEADLINE);
   return path;
 }
-const modules = others.map((file) => moduleOf(file.replaceAll("/", "-"), [file]));
-for (let job = 0; job < jobs; job++) {
-  modules.push(moduleOf(`part_${job + 1}`, plain.filter((_, index) => index % jobs === job)));
+const modules = isolated.map((file) => moduleOf(file.replaceAll("/", "-"), [file]));
+for (let job = 0; job < Math.min(jobs, merged.length); job++) {
+  modules.push(moduleOf(`part_${job + 1}`, merged.filter((_, index) => index % jobs === job)));
 }
+
+const report = `${folder}/report.xml`;
+if (isSmoke) flags.push(`--filter=${SMOKE_TAG}`, `--junit-path=${report}`);
 
 // Ctrl-C reaches `deno test` too, which then names the tests that were running.
 Deno.addSignalListener("SIGINT", () => {});
-const flags = ["-A", "--no-check", "--parallel", ...Deno.args.filter((arg) => arg !== "--short")];
 const { code } = await new Deno.Command(Deno.execPath(), {
-  args: ["test", ...flags, ...modules],
+  args: ["test", "-A", "--no-check", "--parallel", ...flags, ...modules],
   cwd: ROOT,
   env: { DENO_JOBS: `${jobs}`, SHORT: isShort ? "1" : "0" },
 }).spawn().status;
+
+const uncovered = isSmoke && paths.length === 0 && code === 0
+  ? uncoveredAreas(Deno.readTextFileSync(report))
+  : [];
+for (const area of uncovered) {
+  console.error(`The test tagged ${SMOKE_TAG}${area}] is missing or was skipped.`);
+}
 Deno.removeSync(folder, { recursive: true });
-Deno.exit(code);
+Deno.exit(uncovered.length > 0 ? 1 : code);

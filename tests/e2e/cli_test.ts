@@ -147,23 +147,26 @@ scene("words and variables that are not UTF-8 reach the command as they are", as
   );
 });
 
-scene("a second lock waits for the first one, at another daemon", async ({ a, b, client, lock }) => {
-  const script = ["--", "sh", "-c", 'echo "got $DISTRILOCK_TOKEN"; cat'];
-  const first = lock(a, ...script);
-  await eventually("the first has it", () => first.output.startsWith("got "));
-  const second = lock(b, ...script);
-  await using clientOfB = await connect(b.url);
-  await eventually("the second waits", async () => (await clientOfB.who("job")).waitingCount === 1);
-  equal(second.output, "");
-  equal((await client.who("job")).heldCount, 1);
-  await first.feed("bye\n");
-  equal(await codeOf(first), 0);
-  await eventually("the second has it", () => second.output.startsWith("got "));
-  const [one, other] = [first, second].map(({ output }) => Number(/\d+/.exec(output)?.[0]));
-  ok(one! < other!, "its token is greater");
-  await second.feed("");
-  equal(await codeOf(second), 0);
-});
+scene(
+  "[smoke:cli] a second lock waits for the first one, at another daemon",
+  async ({ a, b, client, lock }) => {
+    const script = ["--", "sh", "-c", 'echo "got $DISTRILOCK_TOKEN"; cat'];
+    const first = lock(a, ...script);
+    await eventually("the first has it", () => first.output.startsWith("got "));
+    const second = lock(b, ...script);
+    await using clientOfB = await connect(b.url);
+    await eventually("the second waits", async () => (await clientOfB.who("job")).waitingCount === 1);
+    equal(second.output, "");
+    equal((await client.who("job")).heldCount, 1);
+    await first.feed("bye\n");
+    equal(await codeOf(first), 0);
+    await eventually("the second has it", () => second.output.startsWith("got "));
+    const [one, other] = [first, second].map(({ output }) => Number(/\d+/.exec(output)?.[0]));
+    ok(one! < other!, "its token is greater");
+    await second.feed("");
+    equal(await codeOf(second), 0);
+  },
+);
 
 scene("lock says who is in the way, unless it is to be quiet", async ({ a, client, lock }) => {
   const held = await client.acquire("job", { reason: "rebill" });

@@ -43,7 +43,7 @@ Deno.test("the compile task includes the programs of all workers that Deno start
   for (const path of included) ok(Deno.statSync(new URL(path, ROOT)).isFile);
 });
 
-Deno.test("the compiled program is daemon and client in one file", async (test) => {
+Deno.test("[smoke:binary] the compiled program is daemon and client in one file", async (test) => {
   using directory = temporaryDirectory();
   const program = `${directory.path}/distrilock`;
   const files = await compileProgram(program);

@@ -103,7 +103,7 @@ for (const [title, count] of [["one daemon", 1], ["two daemons of a directory", 
   });
 }
 
-Deno.test("[I-18] a job under distrilock lock survives restarts with one fencing token, and who waits goes on waiting", async () => {
+Deno.test("[smoke:restart] [I-18] a job under distrilock lock survives restarts with one fencing token, and who waits goes on waiting", async () => {
   using directory = temporaryDirectory();
   let daemon = await startDaemonProcess(directory.path);
   const path = `${directory.path}/../end-${crypto.randomUUID()}`;

@@ -282,7 +282,8 @@ Deno.test({
 });
 
 Deno.test({
-  name: "connect speaks TLS with distrilocks://, also by a worker, and believes the authorities of ca alone",
+  name:
+    "[smoke:tls] connect speaks TLS with distrilocks://, also by a worker, and believes the authorities of ca alone",
   ignore,
   async fn() {
     using files = temporaryDirectory();

@@ -16,7 +16,8 @@ import { RestPeer } from "../../support/rest_peer.ts";
 const FLAGS = ["--etcd-lease", "3s", "--heartbeat", "1s"];
 
 Deno.test({
-  name: "[P-15] a client whose daemon is killed goes on at another one, with its locks and waits",
+  name:
+    "[smoke:etcd] [P-15] a client whose daemon is killed goes on at another one, with its locks and waits",
   ignore: NO_ETCD !== undefined,
   async fn() {
     await using cluster = await EtcdCluster.start({ members: 1 });

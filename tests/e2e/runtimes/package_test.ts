@@ -115,7 +115,7 @@ Deno.test("every module of the package can be loaded by Node", async () => {
   await runProgram("node", ["load.mjs"], { cwd: project!.path });
 });
 
-Deno.test("the example of the package's README runs word for word", async () => {
+Deno.test("[smoke:npm] the example of the package's README runs word for word", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   const [, example = ""] = /^```ts.*\n([^]*?)^```/m.exec(await readInstalled("README.md")) ?? [];

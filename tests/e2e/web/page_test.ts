@@ -62,7 +62,7 @@ function test(name: string, fn: (stage: Stage) => Promise<void>): void {
   });
 }
 
-test("without locks it gives a command that takes one, and shows that lock and its end without a reload", async ({ client, visit }) => {
+test("[smoke:web] without locks it gives a command that takes one, and shows that lock and its end without a reload", async ({ client, visit }) => {
   const seen = await visit();
   await seen.live();
   await seen.shows("#trouble", "Nothing is locked");

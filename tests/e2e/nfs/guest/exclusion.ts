@@ -1,11 +1,11 @@
 /**
- * The suites of stores over a real file server, what is told of holders at another host, two hosts counting
- * on each other, and a storm of clients at both.
+ * The suites of stores over a real file server, what is told of holders at another host, and a storm of
+ * clients at both.
  *
  * @module
  */
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
-import { connect, LockTimeoutError, type Party } from "../../../../client/mod.ts";
+import { LockTimeoutError, type Party } from "../../../../client/mod.ts";
 import { NFS_RETRY_MS_MAX } from "../../../../server/store/directory/claims.ts";
 import { storeSuite } from "../../../conformance/store_suite.ts";
 import { eventually } from "../../../support/eventually.ts";
@@ -24,43 +24,6 @@ severalDaemonsSuite({
   options: { over: "nfs" },
   mounts: [mountOf("a"), mountOf("b")],
   handOverMs: NFS_RETRY_MS_MAX + 1,
-});
-
-const COUNTS_EACH = 1_000;
-const CLIENTS_EACH = 4;
-
-Deno.test("[I-1] [I-2] two hosts that count 1,000 times each under a lock lose and repeat nothing, and no token", async () => {
-  const directory = exportedDirectory();
-  await using daemons = new AsyncDisposableStack();
-  const hosts = await Promise.all((["a", "b"] as const).map((host) => startOn(host, directory)));
-  for (const daemon of hosts) daemons.use(daemon);
-  let [counter, holders] = [0, 0];
-  const tokens: number[] = [];
-  const startMs = performance.now();
-  await Promise.all(hosts.flatMap(({ url }) =>
-    Array.from({ length: CLIENTS_EACH }, async () => {
-      await using client = await connect(url);
-      for (let count = 0; count < COUNTS_EACH / CLIENTS_EACH; count++) {
-        const lock = await client.acquire("counter");
-        equal(++holders, 1, "nobody else is here");
-        const seen = counter;
-        await Promise.resolve();
-        counter = seen + 1;
-        tokens.push(lock.token);
-        holders--;
-        await lock.release();
-      }
-    })
-  ));
-  console.log(
-    `${2 * COUNTS_EACH} grants to two hosts in ${((performance.now() - startMs) / 1000).toFixed(1)} s`,
-  );
-  equal(counter, 2 * COUNTS_EACH);
-  deepEqual(
-    tokens,
-    [...new Set(tokens)].sort((one, other) => one - other),
-    "each greater than the one before",
-  );
 });
 
 Deno.test("[P-26] [P-40] [P-57] who, explain and blockedBy name a holder at the other host, and metrics count what that took", async () => {

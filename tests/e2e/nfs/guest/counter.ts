@@ -1,0 +1,45 @@
+/**
+ * Clients on two NFS hosts increment one counter under a lock.
+ *
+ * @module
+ */
+import { deepEqual, equal } from "node:assert/strict";
+import { connect } from "../../../../client/mod.ts";
+import { exportedDirectory, startOn } from "./stage.ts";
+
+const COUNTS_EACH = 1_000;
+const CLIENTS_EACH = 4;
+
+Deno.test("[I-1] [I-2] two hosts that count 1,000 times each under a lock lose and repeat nothing, and no token", async () => {
+  const directory = exportedDirectory();
+  await using daemons = new AsyncDisposableStack();
+  const hosts = await Promise.all((["a", "b"] as const).map((host) => startOn(host, directory)));
+  for (const daemon of hosts) daemons.use(daemon);
+  let [counter, holders] = [0, 0];
+  const tokens: number[] = [];
+  const startMs = performance.now();
+  await Promise.all(hosts.flatMap(({ url }) =>
+    Array.from({ length: CLIENTS_EACH }, async () => {
+      await using client = await connect(url);
+      for (let count = 0; count < COUNTS_EACH / CLIENTS_EACH; count++) {
+        const lock = await client.acquire("counter");
+        equal(++holders, 1, "nobody else is here");
+        const seen = counter;
+        await Promise.resolve();
+        counter = seen + 1;
+        tokens.push(lock.token);
+        holders--;
+        await lock.release();
+      }
+    })
+  ));
+  console.log(
+    `${2 * COUNTS_EACH} grants to two hosts in ${((performance.now() - startMs) / 1000).toFixed(1)} s`,
+  );
+  equal(counter, 2 * COUNTS_EACH);
+  deepEqual(
+    tokens,
+    [...new Set(tokens)].sort((one, other) => one - other),
+    "each greater than the one before",
+  );
+});

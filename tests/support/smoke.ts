@@ -1,0 +1,19 @@
+/**
+ * Smoke tests are the end-to-end tests that every CI run includes. Each has a `[smoke:AREA]` tag in its title.
+ *
+ * @module
+ */
+
+/** The start of every smoke tag. */
+export const SMOKE_TAG = "[smoke:";
+
+/** Each of these areas must have a passing smoke test. */
+export const SMOKE_AREAS = ["cli", "restart", "tls", "etcd", "nfs", "web", "npm", "binary"] as const;
+
+/** Returns the areas that have no passing smoke test in a JUnit report of `deno test`. */
+export function uncoveredAreas(report: string): string[] {
+  const passed = report.split("<testcase ").slice(1).filter((test) =>
+    !/<(?:skipped|failure|error)\b/.test(test)
+  );
+  return SMOKE_AREAS.filter((area) => !passed.some((test) => test.includes(`${SMOKE_TAG}${area}]`)));
+}
