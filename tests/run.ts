@@ -7,8 +7,8 @@
  * - Paths of files or folders replace the default selection. Other flags are passed to `deno test`.
  *
  * Deno loads and compiles the sources again for each test file, which costs more than most unit tests do. The
- * files outside `tests/e2e/` are therefore merged into one module per job. These modules run last, so they keep
- * the CPUs busy while the last end-to-end tests wait for their subprocesses.
+ * files outside `tests/e2e/` are therefore merged into one module per job. These modules run last, so they
+ * keep the CPUs busy while the last end-to-end tests wait for their subprocesses.
  *
  * @module
  */

@@ -26,6 +26,7 @@ import { ForeignLocker, hasPython } from "../support/foreign_locker.ts";
 import { writeAccessKeys } from "../support/access_keys.ts";
 import { OPCODE, RawWebSocket, webSocketBytes } from "../support/raw_web_socket.ts";
 import { joinBytes, type Part, readVectors } from "./vectors.ts";
+import { sampleOf } from "../support/short_run.ts";
 
 /** One scenario. */
 export interface ScenarioVector {
@@ -50,12 +51,14 @@ export function testScenarios(file: string): void {
   if (!python) {
     console.warn(`skipped: the scenarios of ${file} with other programs need python3, which is not here`);
   }
-  for (const vector of readVectors<ScenarioVector>(file)) {
+  const vectors = readVectors<ScenarioVector>(file);
+  const fragmented = sampleOf(vectors);
+  for (const vector of vectors) {
     const foreign = vector.steps.some((step) => typeof step === "string" && step.startsWith("F"));
     for (const feed of ["whole", "byte by byte"] as const) {
       Deno.test({
         name: `${vector.name} (${feed})`,
-        ignore: foreign && !python,
+        ignore: (foreign && !python) || (feed !== "whole" && !fragmented.includes(vector)),
         fn: () => playScenario(vector, feed),
       });
     }

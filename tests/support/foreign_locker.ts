@@ -22,10 +22,17 @@ for line in sys.stdin:
 
 const SILENCE_MS_MAX = 20_000;
 
+/** The interpreter's path, once known. Version managers put a slow shell script on PATH instead. */
+let interpreter: string | undefined;
+
 /** Whether python3 is here. */
 export function hasPython(): boolean {
+  if (interpreter !== undefined) return true;
   try {
-    return new Deno.Command("python3", { args: ["-c", "import fcntl"] }).outputSync().success;
+    const args = ["-c", "import fcntl, sys; print(sys.executable)"];
+    const { success, stdout } = new Deno.Command("python3", { args }).outputSync();
+    if (success) interpreter = new TextDecoder().decode(stdout).trim();
+    return success;
   } catch (error) {
     if (error instanceof Deno.errors.NotFound) return false;
     throw error;
@@ -47,9 +54,10 @@ export class ForeignLocker implements AsyncDisposable {
 
   /** Opens the file, making it if it is missing. */
   static async open(path: string): Promise<ForeignLocker> {
-    const args = ["-c", PROGRAM, path];
+    const args = ["-S", "-c", PROGRAM, path];
     const locker = new ForeignLocker(
-      new Deno.Command("python3", { args, stdin: "piped", stdout: "piped", stderr: "inherit" }).spawn(),
+      new Deno.Command(interpreter ?? "python3", { args, stdin: "piped", stdout: "piped", stderr: "inherit" })
+        .spawn(),
     );
     equal(await locker.#line(), "ready");
     return locker;

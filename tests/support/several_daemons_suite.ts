@@ -10,6 +10,7 @@ import { TIDY_INTERVAL_MS } from "../../server/store/directory/claims.ts";
 import { beliefOf } from "../../server/store/directory/nfs/belief.ts";
 import { friends } from "./lock_model_parts.ts";
 import { BENCH_LEASE_MS, type BenchDaemon, type BenchOptions, StoreBench } from "./store_bench.ts";
+import { runsOf } from "./short_run.ts";
 
 /** The kind of store that the suite runs over. */
 export interface StoreKind {
@@ -186,7 +187,7 @@ const CASES: Readonly<Record<string, Case>> = {
     const counts = [0, 0];
     let id = 0;
     const next = daemons.map(() => [0, 0]);
-    for (let step = 0; step < 3_000; step++) {
+    for (let step = 0; step < runsOf(3_000); step++) {
       daemons.forEach((one, index) => {
         (next[index] as number[]).forEach((held, slot, slots) => {
           if (held === 0) one.acquire(slots[slot] = ++id, "EX", { waitMs: Infinity });

@@ -1,11 +1,16 @@
 /**
- * `deno task test` sets `SHORT=1`, as in `go test -short`: it runs every test, and a long search plays a part
- * of its cases. Every other command plays all.
+ * `deno task test` sets `SHORT=1`, as in `go test -short`: sweeps run a sample of their cases, and slow
+ * tests are skipped. Every other command runs everything.
  *
  * @module
  */
 
 export const IS_SHORT = Deno.env.get("SHORT") === "1";
+
+/** Registers an exhaustive or high-volume test that cannot be sampled. A short run reports it as ignored. */
+export function slowTest(name: string, fn: () => void | Promise<void>): void {
+  Deno.test({ name, ignore: IS_SHORT, fn });
+}
 
 /** A short run plays one case in this many. A prime: every value of a nested loop has its turn. */
 export const STRIDE = IS_SHORT ? 7 : 1;
@@ -15,7 +20,7 @@ export function runsOf(count: number): number {
   return Math.ceil(count / STRIDE);
 }
 
-/** Returns the cases that this run plays: the same each time, the first among them. */
-export function sampleOf<T>(cases: readonly T[]): T[] {
-  return cases.filter((_, index) => index % STRIDE === 0);
+/** Returns a deterministic sample. In a nested loop, pass the outer index as `offset` to vary the sample. */
+export function sampleOf<T>(cases: readonly T[], offset = 0): T[] {
+  return cases.filter((_, index) => index % STRIDE === offset % STRIDE);
 }

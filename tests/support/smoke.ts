@@ -1,5 +1,5 @@
 /**
- * Smoke tests are the end-to-end tests that every CI run includes. Each has a `[smoke:AREA]` tag in its title.
+ * Smoke tests are the end-to-end tests of every CI run. Each has a `[smoke:AREA]` tag in its title.
  *
  * @module
  */

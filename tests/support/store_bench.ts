@@ -7,6 +7,7 @@
 import { TurnClock } from "../../server/runtime/clock.ts";
 import { Timers } from "../../server/runtime/deadlines.ts";
 import { deepEqual, equal, ok } from "node:assert/strict";
+import { existsSync } from "node:fs";
 import type { FileCalls } from "../../ffi/file_calls.ts";
 import { Libc } from "../../ffi/libc.ts";
 import type { Mode } from "../../client/protocol/modes.ts";
@@ -19,6 +20,7 @@ import { SILENT_LOG } from "../../server/runtime/log.ts";
 import { FaultyFiles } from "./faulty_files.ts";
 import { type InlineCourier, openedDirect } from "./inline_courier.ts";
 import { inlineNfsStore } from "./inline_nfs_store.ts";
+import { IS_SHORT } from "./short_run.ts";
 
 /** How a daemon of the bench differs from the usual. */
 export interface BenchOptions {
@@ -67,6 +69,9 @@ export const LIBC = Libc.open();
 /** The same without fsync, which on one machine only a power failure could tell. */
 export const UNSYNCED_LIBC: Libc = Object.assign(Libc.open(), { sync: () => 0 });
 
+/** A short run keeps its lock directories on tmpfs, where creating and deleting files is cheaper. */
+const SCRATCH = IS_SHORT && existsSync("/dev/shm") ? { dir: "/dev/shm" } : {};
+
 /** A directory and the daemons that share it. */
 export class StoreBench implements Disposable {
   readonly libc: Libc;
@@ -86,7 +91,7 @@ export class StoreBench implements Disposable {
   constructor(readonly mounts?: readonly [string, ...string[]]) {
     this.libc = mounts ? LIBC : UNSYNCED_LIBC;
     const prefix = "distrilock-store-";
-    const first = Deno.makeTempDirSync(mounts ? { prefix, dir: mounts[0] } : { prefix });
+    const first = Deno.makeTempDirSync(mounts ? { prefix, dir: mounts[0] } : { prefix, ...SCRATCH });
     this.directories = mounts?.map((mount) => mount + first.slice(mounts[0].length)) ?? [first];
     Deno.mkdirSync(`${first}/${PRIVATE_DIRECTORY}`);
   }

@@ -25,6 +25,7 @@ import {
   settle,
   stateOf,
 } from "./scripted_server.ts";
+import { slowTest } from "../../support/short_run.ts";
 
 const OPTIONS = {
   client: {},
@@ -488,41 +489,44 @@ Deno.test("Client asks for a sign of life whenever a third of its grace has gone
   ok(lock.remaining() > GRACE_MS / 2);
 });
 
-Deno.test("[P-17] Client that asks for thousands of locks at once sends its heartbeats and renewals before the rest, and all in order", async () => {
-  const opened = await openClient({ grace: 10_000 });
-  const { client, server, clock } = opened;
-  const lock = await grantedLock(opened, "a", { ttl: 9_000 });
-  const asked = Array.from({ length: 3_000 }, (_, index) => client.acquire(`b/${index}`));
-  const renewal = lock.renew();
-  for (const each of [...asked, renewal]) each.catch(() => {});
-  const sent = server.received.splice(0);
-  ok(sent.length < 1_000, `${sent.length} at once`);
-  const pings = sent.filter(({ op }) => op === "ping");
-  equal(pings.length, 1);
-  // A third of the grace has gone by.
-  await clock.advance(3_400);
-  const heartbeats = server.received.splice(0);
-  ok(heartbeats.length > 0);
-  ok(heartbeats.every(({ op }) => op === "ping"));
-  for (const { id } of [...pings, ...heartbeats]) server.say({ id, ok: true });
-  await settle();
-  equal(server.received[0]!.op, "renew");
-  // What the server has not answered is sent again, and the rest after it.
-  server.cut();
-  await resumeWith(opened, {
-    locks: [{ lock: lock.id, name: "a", mode: "EX", token: lock.token }] as HeldLock[],
-  });
-  const ids: number[] = [];
-  for (const next = opened.network.server; next.received.length > 0; await settle()) {
-    for (const { id, op } of next.received.splice(0)) {
-      if (op === "acquire") ids.push(id);
-      if (op === "ping") next.say({ id, ok: true });
+slowTest(
+  "[P-17] Client that asks for thousands of locks at once sends its heartbeats and renewals before the rest, and all in order",
+  async () => {
+    const opened = await openClient({ grace: 10_000 });
+    const { client, server, clock } = opened;
+    const lock = await grantedLock(opened, "a", { ttl: 9_000 });
+    const asked = Array.from({ length: 3_000 }, (_, index) => client.acquire(`b/${index}`));
+    const renewal = lock.renew();
+    for (const each of [...asked, renewal]) each.catch(() => {});
+    const sent = server.received.splice(0);
+    ok(sent.length < 1_000, `${sent.length} at once`);
+    const pings = sent.filter(({ op }) => op === "ping");
+    equal(pings.length, 1);
+    // A third of the grace has gone by.
+    await clock.advance(3_400);
+    const heartbeats = server.received.splice(0);
+    ok(heartbeats.length > 0);
+    ok(heartbeats.every(({ op }) => op === "ping"));
+    for (const { id } of [...pings, ...heartbeats]) server.say({ id, ok: true });
+    await settle();
+    equal(server.received[0]!.op, "renew");
+    // What the server has not answered is sent again, and the rest after it.
+    server.cut();
+    await resumeWith(opened, {
+      locks: [{ lock: lock.id, name: "a", mode: "EX", token: lock.token }] as HeldLock[],
+    });
+    const ids: number[] = [];
+    for (const next = opened.network.server; next.received.length > 0; await settle()) {
+      for (const { id, op } of next.received.splice(0)) {
+        if (op === "acquire") ids.push(id);
+        if (op === "ping") next.say({ id, ok: true });
+      }
     }
-  }
-  equal(ids.length, 3_000);
-  deepEqual(ids, ids.toSorted((one, other) => one - other));
-  await client.close();
-});
+    equal(ids.length, 3_000);
+    deepEqual(ids, ids.toSorted((one, other) => one - other));
+    await client.close();
+  },
+);
 
 Deno.test("Lock that is lost since its session was refused, as with an access key that was removed, says so", async () => {
   const opened = await openGraceful();
@@ -537,7 +541,7 @@ Deno.test("Lock that is lost since its session was refused, as with an access ke
   await opened.client.close();
 });
 
-Deno.test("[P-17] Client with thousands of requests that are not sent yet ends like any other", async () => {
+slowTest("[P-17] Client with thousands of requests that are not sent yet ends like any other", async () => {
   for (const end of ["close", "silence"]) {
     const { client, server, clock } = await openClient({ grace: 10_000 });
     const asked = Promise.allSettled(

@@ -15,6 +15,7 @@ import { Renewals, RenewalWorker } from "../../../client/worker/renewals.ts";
 import { WorkerConnections } from "../../../client/worker/start.ts";
 import { HandClock } from "./hand_clock.ts";
 import { grantedLock, ScriptedNetwork, settle } from "./scripted_server.ts";
+import { slowTest } from "../../support/short_run.ts";
 
 /** Both sides. The client hears nothing of its worker while it is stalled. */
 class Stage {
@@ -275,22 +276,25 @@ Deno.test("[I-12] A renewal that the worker sent before a sleep, and is answered
   equal(lock.held, false);
 });
 
-Deno.test("A lock that was released is not renewed any more, and its place in the shared memory serves another one", async () => {
-  const stage = new Stage();
-  const client = await stage.connect();
-  for (let round = 0; round < 5_000; round++) {
-    const lock = await grantedLock({ client, network: stage.network }, `a${round}`, { ttl: 1_000 });
-    const releasing = lock.release();
-    await settle();
-    const { id } = stage.network.server.take("release");
-    stage.network.server.say({ id, ok: true, lock: lock.id });
-    await releasing;
-  }
-  const lock = await grantedLock({ client, network: stage.network }, "last", { ttl: 1_000 });
-  stage.isStalled = true;
-  await stage.fly(3_000);
-  ok(lock.held, "it has a place");
-});
+slowTest(
+  "A lock that was released is not renewed any more, and its place in the shared memory serves another one",
+  async () => {
+    const stage = new Stage();
+    const client = await stage.connect();
+    for (let round = 0; round < 5_000; round++) {
+      const lock = await grantedLock({ client, network: stage.network }, `a${round}`, { ttl: 1_000 });
+      const releasing = lock.release();
+      await settle();
+      const { id } = stage.network.server.take("release");
+      stage.network.server.say({ id, ok: true, lock: lock.id });
+      await releasing;
+    }
+    const lock = await grantedLock({ client, network: stage.network }, "last", { ttl: 1_000 });
+    stage.isStalled = true;
+    await stage.fly(3_000);
+    ok(lock.held, "it has a place");
+  },
+);
 
 Deno.test("A connection that its worker cannot open, or loses, is told with its code", async () => {
   const stage = new Stage();

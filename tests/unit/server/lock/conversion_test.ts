@@ -10,7 +10,7 @@ import { LockBench } from "../../../support/lock_bench.ts";
 import { isNoStronger } from "../../../support/lock_model_parts.ts";
 import { LockPair } from "../../../support/lock_pair.ts";
 import { play, playOn, takeHappenings } from "../../../support/lock_scenario.ts";
-import { sampleOf } from "../../../support/short_run.ts";
+import { sampleOf, slowTest } from "../../../support/short_run.ts";
 
 Deno.test("[P-38] LockTable converts down at once, keeps the token and grants those who waited", () => {
   const bench = play(`
@@ -218,7 +218,7 @@ Deno.test("[P-38] watchers hear of a conversion before those that it granted, an
   ]);
 });
 
-Deno.test("[P-39] many conversions that wait are done at once when they can be", () => {
+slowTest("[P-39] many conversions that wait are done at once when they can be", () => {
   const most = 3_000;
   const bench = new LockBench();
   bench.open("h", "s", "t");
@@ -585,8 +585,8 @@ Deno.test("[P-38] all 36 conversions beside 36 pairs of third parties leave the 
 
 Deno.test("[P-39] [P-33] two and three conversions at once: exactly as many are refused as wait for each other", () => {
   for (const owner of [undefined, "o"]) {
-    for (const [from, to] of pairsOfModes) {
-      for (const [other, otherTo] of pairsOfModes) {
+    for (const [offset, [from, to]] of pairsOfModes.entries()) {
+      for (const [other, otherTo] of sampleOf(pairsOfModes, offset)) {
         const pair = scene([from, other, "NL"], owner);
         pair.convert("a", { id: 7, lock: 1, mode: to, wait: Infinity });
         pair.convert("b", { id: 7, lock: 1, mode: otherTo, wait: Infinity });

@@ -13,6 +13,7 @@ import type { Effect, SessionId } from "../../../../server/lock/commands.ts";
 import { namesOfPaths } from "../../../../server/lock/paths.ts";
 import { LockBench } from "../../../support/lock_bench.ts";
 import { play } from "../../../support/lock_scenario.ts";
+import { slowTest } from "../../../support/short_run.ts";
 
 Deno.test("[P-33] a wait for the own owner is refused with DEADLOCK", () => {
   play(`
@@ -288,14 +289,17 @@ function refusedOf(most: number): Extract<Effect, { type: "refused" }> {
   return refused;
 }
 
-Deno.test("[P-33] a circle is looked for in 20,000 steps, and a wait that needs more is refused by LIMIT", () => {
-  match(refusedOf(6_500).message, /in a circle of 6500$/);
-  const { code, message, cycle } = refusedOf(20_000);
-  deepEqual([code, cycle], ["LIMIT", undefined]);
-  match(message, /too many locks and waits are before it to rule out a deadlock in 20000 steps/);
-});
+slowTest(
+  "[P-33] a circle is looked for in 20,000 steps, and a wait that needs more is refused by LIMIT",
+  () => {
+    match(refusedOf(6_500).message, /in a circle of 6500$/);
+    const { code, message, cycle } = refusedOf(20_000);
+    deepEqual([code, cycle], ["LIMIT", undefined]);
+    match(message, /too many locks and waits are before it to rule out a deadlock in 20000 steps/);
+  },
+);
 
-Deno.test("[P-33] locks and waits that are not in the way do not count for that limit", () => {
+slowTest("[P-33] locks and waits that are not in the way do not count for that limit", () => {
   for (const mode of ["NL", "EX"] as const) {
     const bench = new LockBench();
     bench.open("ana", "eve");

@@ -10,9 +10,9 @@ import { MODES } from "../../../../client/protocol/modes.ts";
 import type { SessionId } from "../../../../server/lock/commands.ts";
 import { friends, type ModelRequest } from "../../../support/lock_model_parts.ts";
 import { LockPair } from "../../../support/lock_pair.ts";
-import { runsOf } from "../../../support/short_run.ts";
+import { IS_SHORT } from "../../../support/short_run.ts";
 
-const RUNS = runsOf(4_000);
+const RUNS = IS_SHORT ? 150 : 4_000;
 const COMMANDS_MAX = 90;
 const SESSIONS = ["a", "b", "c", "d"];
 const LIMITS = { locksPerSessionMax: 9, waitersPerSessionMax: 6, queueLengthMax: 5 };
@@ -224,7 +224,8 @@ Deno.test("[I-9] [P-22] [P-23] [P-24] [P-25] [P-27] [P-32] [P-33] [P-34] [P-38] 
       run.finish();
       for (const [word, count] of Object.entries(run.pair.said)) said[word] = (said[word] ?? 0) + count;
     }),
-    { numRuns: RUNS },
+    // A few random runs could miss the coverage thresholds below by chance.
+    { numRuns: RUNS, ...IS_SHORT && { seed: 1 } },
   );
   const words = ["granted", "converted", "released", "lost", "renewed", "expiring", "yield", "broken"];
   const codes = [

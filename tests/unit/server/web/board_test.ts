@@ -4,6 +4,7 @@ import { type Mode, MODES } from "../../../../client/protocol/modes.ts";
 import { compatible } from "../../../../server/lock/mode.ts";
 import { modeAt, namesOfPaths } from "../../../../server/lock/paths.ts";
 import { type Blocker, Board, findBlockers, type Queue, STUCK_MS } from "../../../../server/web/board.js";
+import { slowTest } from "../../../support/short_run.ts";
 
 const NOW = 1_000_000;
 
@@ -330,7 +331,7 @@ Deno.test("findBlockers: a wait for some slots, or some names, is on a circle on
   }
 });
 
-Deno.test("findBlockers: of a long chain or circle all are counted, and the first are listed", () => {
+slowTest("findBlockers: of a long chain or circle all are counted, and the first are listed", () => {
   const links = Array.from(
     { length: 10_000 },
     (_, at) => `n${at}: o${at} < o${at + 1} ${at < 9_999 ? 10 : 50}`,

@@ -9,6 +9,7 @@ import { LEAVE_MS, RETRY_MS_MAX } from "../../../../../server/store/directory/cl
 import { friends } from "../../../../support/lock_model_parts.ts";
 import { said } from "../../../../support/mark_scenario.ts";
 import { oneOf, type Random, randomFrom } from "../../../../support/random.ts";
+import { slowTest } from "../../../../support/short_run.ts";
 import { type BenchDaemon, StoreBench } from "../../../../support/store_bench.ts";
 
 const STORMS = 60;
@@ -185,24 +186,27 @@ class Storm implements Disposable {
 }
 
 for (const over of ["local", "nfs"] as const) {
-  Deno.test(`[I-12] [I-15] no storm of locks, faults and deaths gives away what a client may believe in (${over})`, () => {
-    const first = crypto.getRandomValues(new Uint32Array(1))[0]!;
-    let [kills, besides, continued] = [0, 0, 0];
-    for (let seed = first; seed < first + STORMS; seed++) {
-      using storm = new Storm(seed, over, seed % 2 === 0);
-      try {
-        for (let step = 0; step < STEPS; step++) storm.step();
-        storm.settle();
-      } catch (cause) {
-        throw new Error(`in the storm of seed ${seed}`, { cause });
+  slowTest(
+    `[I-12] [I-15] no storm of locks, faults and deaths gives away what a client may believe in (${over})`,
+    () => {
+      const first = crypto.getRandomValues(new Uint32Array(1))[0]!;
+      let [kills, besides, continued] = [0, 0, 0];
+      for (let seed = first; seed < first + STORMS; seed++) {
+        using storm = new Storm(seed, over, seed % 2 === 0);
+        try {
+          for (let step = 0; step < STEPS; step++) storm.step();
+          storm.settle();
+        } catch (cause) {
+          throw new Error(`in the storm of seed ${seed}`, { cause });
+        }
+        kills += storm.kills;
+        besides += storm.besides;
+        continued += storm.continued;
       }
-      kills += storm.kills;
-      besides += storm.besides;
-      continued += storm.continued;
-    }
-    ok(
-      kills > STORMS && besides > STORMS && continued > STORMS,
-      `${kills} daemons ended, ${besides} grants beside what is believed, ${continued} locks continued`,
-    );
-  });
+      ok(
+        kills > STORMS && besides > STORMS && continued > STORMS,
+        `${kills} daemons ended, ${besides} grants beside what is believed, ${continued} locks continued`,
+      );
+    },
+  );
 }

@@ -34,7 +34,7 @@ import {
   type BenchOptions,
   StoreBench,
 } from "../../../../support/store_bench.ts";
-import { sampleOf } from "../../../../support/short_run.ts";
+import { sampleOf, slowTest, STRIDE } from "../../../../support/short_run.ts";
 
 function journals(bench: StoreBench): string[] {
   return [...Deno.readDirSync(bench.path(PRIVATE_DIRECTORY))].map(({ name }) => name)
@@ -60,7 +60,7 @@ function onEach(title: string, play: (saves: BenchOptions) => void): void {
 for (const [kind, saves] of Object.entries(SAVES)) {
   Deno.test(`[I-18] a lock in each mode continues after a death, with its token (${kind})`, () => {
     const pairs = MODES.flatMap((mode) => MODES.map((earlier) => [mode, earlier] as const));
-    for (const [mode, earlier] of pairs) {
+    for (const [mode, earlier] of sampleOf(pairs)) {
       using bench = new StoreBench();
       const one = bench.daemon(saves);
       for (let lock = 1; lock < 4; lock++) {
@@ -90,7 +90,7 @@ for (const [kind, saves] of Object.entries(SAVES)) {
 
 for (const [kind, saves] of Object.entries(SAVES).filter(([kind]) => kind !== "NFS")) {
   for (const [when, pauseMs] of [["at once", 0], ["after minutes", 100_000]] as const) {
-    Deno.test(`[I-18] a shared lock continues after each of many restarts, ${when} (${kind})`, () => {
+    slowTest(`[I-18] a shared lock continues after each of many restarts, ${when} (${kind})`, () => {
       using bench = new StoreBench();
       // Another daemon has the same lock all the time.
       if (kind === "local") bench.daemon(saves).grant(1, "PR");
@@ -180,7 +180,7 @@ function holdLong(bench: StoreBench, daemon: BenchDaemon, id: string, more: Part
 }
 
 for (const [kind, saves] of Object.entries(SAVES).filter(([kind]) => kind !== "NFS")) {
-  Deno.test(`[I-18] a shared lock continues though all slots have journals with locks (${kind})`, () => {
+  slowTest(`[I-18] a shared lock continues though all slots have journals with locks (${kind})`, () => {
     using bench = new StoreBench();
     let daemon = bench.daemon(saves);
     daemon.grant(1, "PR", GRACED);
@@ -221,8 +221,9 @@ Deno.test("[I-18] a lock continues though its next daemon but one draws the numb
 });
 
 Deno.test("[P-22] [I-15] after a death a name is kept only from what conflicts with the locks that are left", () => {
-  for (const left of MODES) {
-    for (const [released, wanted] of MODES.flatMap((one) => MODES.map((other) => [one, other] as const))) {
+  const pairs = MODES.flatMap((one) => MODES.map((other) => [one, other] as const));
+  for (const [offset, left] of MODES.entries()) {
+    for (const [released, wanted] of sampleOf(pairs, offset)) {
       if (!friends(left, released)) continue;
       using bench = new StoreBench();
       const one = bench.daemon({ saves: true });
@@ -1560,7 +1561,7 @@ function withEachFailure(
   ) => void,
 ): void {
   for (const times of sampleOf([1, Infinity])) {
-    for (let from = 1, hasFailed = true; hasFailed; from++) {
+    for (let from = 1, hasFailed = true; hasFailed; from += STRIDE) {
       using bench = new StoreBench();
       let files!: FaultyFiles;
       try {
@@ -1884,7 +1885,7 @@ function crowded(calls: FileCalls, room: { left: number }): FileCalls {
 for (const [kind, saves] of Object.entries(SAVES)) {
   Deno.test(`[I-18] on a full disk a session waits for room, over any number of restarts (${kind})`, () => {
     let isBack = false;
-    for (let left = 0; !isBack; left += 20) {
+    for (let left = 0; !isBack; left += 20 * STRIDE) {
       using bench = new StoreBench();
       const room = { left: 0 };
       const one = bench.daemon(saves);
@@ -2538,7 +2539,7 @@ Deno.test("a daemon does not start with a secret for which there is no room", ()
   }
 });
 
-Deno.test("[I-18] a journal that cannot be replaced for want of an inode does not grow without end", () => {
+slowTest("[I-18] a journal that cannot be replaced for want of an inode does not grow without end", () => {
   using bench = new StoreBench();
   const one = bench.daemon({ saves: true });
   one.grant(1, "EX", GRACED);
@@ -2612,7 +2613,7 @@ function mortal(calls: FileCalls, most: number): { readonly calls: FileCalls; re
 
 Deno.test("[I-1] [I-12] [I-18] a daemon that is killed at any call while it continues a session loses nothing", () => {
   let isWhole = false;
-  for (let most = 0; !isWhole; most++) {
+  for (let most = 0; !isWhole; most += STRIDE) {
     using bench = new StoreBench();
     const [one, rival] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
     const tokens = [one.grant(1, "EX", GRACED), one.grant(2, "PR", { ...GRACED, name: "y" })];
@@ -2644,7 +2645,7 @@ Deno.test("[I-1] [I-12] [I-18] a daemon that is killed at any call while it cont
 
 Deno.test("[I-1] [I-12] a daemon that is killed at any call has lost nothing that a client was told of", () => {
   let isWhole = false;
-  for (let turn = 0; !isWhole; turn++) {
+  for (let turn = 0; !isWhole; turn += STRIDE) {
     const [most, isFull] = [turn >> 1, turn % 2 === 1];
     const room = { left: Infinity };
     using bench = new StoreBench();

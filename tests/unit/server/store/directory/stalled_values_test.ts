@@ -4,6 +4,7 @@ import type { FileCalls } from "../../../../../ffi/file_calls.ts";
 import type { SessionId } from "../../../../../server/lock/commands.ts";
 import { forwarded } from "../../../../support/inline_courier.ts";
 import { type BenchDaemon, StoreBench } from "../../../../support/store_bench.ts";
+import { STRIDE } from "../../../../support/short_run.ts";
 
 const GRACED = { session: "g", graceMs: 3_000 };
 
@@ -16,8 +17,10 @@ interface Scene {
 /** Plays a story once for each file call at which it can stall. */
 function testStalls(title: string, story: (scene: Scene) => void): void {
   for (const over of ["local", "nfs"] as const) {
+    // On NFS, a stall can make the other daemon wait for the ledger in real time.
+    const stride = over === "nfs" ? STRIDE : 1;
     Deno.test(`${title} (${over})`, () => {
-      for (let stallAt = 0, count = 1; stallAt < count; stallAt++) {
+      for (let stallAt = 0, count = 1; stallAt < count; stallAt += stride) {
         using bench = new StoreBench();
         let before = () => {};
         const wrap = (calls: FileCalls): FileCalls =>

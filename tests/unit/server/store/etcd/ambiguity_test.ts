@@ -14,6 +14,7 @@ import { oneOf, randomFrom } from "../../../../support/random.ts";
 import { breathe, pass, said } from "../../../../support/stage_steps.ts";
 import { playOnStores } from "../../../../support/store_scenario.ts";
 import { FakeEtcdStage } from "../../../../support/store_stage.ts";
+import { sampleOf } from "../../../../support/short_run.ts";
 
 /** One transaction of three has a fate, by the dice of a seed. */
 function fated(seed: number, fates: readonly [Fate, ...Fate[]], stage: FakeEtcdStage): () => Fate {
@@ -33,7 +34,7 @@ const FATES: Readonly<Record<string, readonly [Fate, ...Fate[]]>> = {
 };
 
 for (const [what, fates] of Object.entries(FATES)) {
-  for (const seed of [1, 2]) {
+  for (const seed of sampleOf([1, 2])) {
     Deno.test(`EtcdStore comes out the same when transactions meet ${what}, seed ${seed}`, async () => {
       // Each has a cluster of its own, and mostly waits.
       const plays = Object.entries(STORE_SCENARIOS).map(async ([name, scenario]) => {

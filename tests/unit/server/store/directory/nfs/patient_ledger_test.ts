@@ -10,6 +10,7 @@ import { temporaryDirectory } from "../../../../../support/daemon.ts";
 import { forwarded } from "../../../../../support/inline_courier.ts";
 import { FaultyFiles } from "../../../../../support/faulty_files.ts";
 import { forgetfulFiles } from "../../../../../support/forgetful_files.ts";
+import { slowTest } from "../../../../../support/short_run.ts";
 
 const base = (ledger: PatientLedger) => ledger.reserve((from) => from);
 
@@ -90,26 +91,29 @@ Deno.test("[I-12] PatientLedger gives up a slot that was forgotten, before it is
   for (const one of [ledger, other]) one.close();
 });
 
-Deno.test("PatientLedger waits for the transactions of other hosts, but only once for one that has stopped", () => {
-  using directory = temporaryDirectory();
-  using libc = Libc.open();
-  let busyTries = 0;
-  const tryLock: typeof libc.tryLock = (...call) => busyTries-- > 0 ? -ERRNO.EAGAIN : libc.tryLock(...call);
-  const options = {
-    path: `${directory.path}/ledger`,
-    lane: 0,
-    wallMs: () => BENCH_START_MS,
-    bootMs: () => 0,
-  };
-  const ledger = new PatientLedger({ ...forwarded(libc), tryLock }, options);
-  const before = base(ledger);
-  busyTries = 200;
-  ok(base(ledger) > before);
-  busyTries = Infinity;
-  throws(() => base(ledger), LedgerBusyError);
-  busyTries = 200;
-  throws(() => base(ledger), LedgerBusyError);
-  ledger.close();
-  busyTries = Infinity;
-  ledger.whileFree(1, () => ok(false, "a slot is not known to be free while the ledger is busy"));
-});
+slowTest(
+  "PatientLedger waits for the transactions of other hosts, but only once for one that has stopped",
+  () => {
+    using directory = temporaryDirectory();
+    using libc = Libc.open();
+    let busyTries = 0;
+    const tryLock: typeof libc.tryLock = (...call) => busyTries-- > 0 ? -ERRNO.EAGAIN : libc.tryLock(...call);
+    const options = {
+      path: `${directory.path}/ledger`,
+      lane: 0,
+      wallMs: () => BENCH_START_MS,
+      bootMs: () => 0,
+    };
+    const ledger = new PatientLedger({ ...forwarded(libc), tryLock }, options);
+    const before = base(ledger);
+    busyTries = 200;
+    ok(base(ledger) > before);
+    busyTries = Infinity;
+    throws(() => base(ledger), LedgerBusyError);
+    busyTries = 200;
+    throws(() => base(ledger), LedgerBusyError);
+    ledger.close();
+    busyTries = Infinity;
+    ledger.whileFree(1, () => ok(false, "a slot is not known to be free while the ledger is busy"));
+  },
+);
