@@ -5,6 +5,7 @@ import { eventually, within } from "../support/eventually.ts";
 import { readToEnd } from "../support/hostile_input.ts";
 import { connectRaw } from "../support/raw_peer.ts";
 import { type RestOptions, RestPeer } from "../support/rest_peer.ts";
+import { slowTest } from "../support/short_run.ts";
 
 type Daemon = Awaited<ReturnType<typeof startDaemon>>;
 
@@ -12,13 +13,17 @@ function testRest(
   name: string,
   run: (peer: RestPeer, daemon: Daemon) => Promise<void>,
   flags: readonly string[] = [],
+  register: typeof slowTest = Deno.test,
 ): void {
-  Deno.test(name, async () => {
+  register(name, async () => {
     using directory = temporaryDirectory();
     await using daemon = await startDaemon(directory.path, flags);
     await run(new RestPeer(daemon), daemon);
   });
 }
+
+/** For tests that send enough events to fill the kernel's socket buffers. */
+const slowRest: typeof testRest = (name, run, flags) => testRest(name, run, flags, slowTest);
 
 /** One block of a stream: its fields, or a comment. */
 interface Block {
@@ -245,7 +250,7 @@ testRest("[H-17] a silent stream has a comment now and then", async (peer) => {
   for (let beat = 0; beat < 3; beat++) equal((await events.next())?.comment, "");
 }, ["--heartbeat", "20ms"]);
 
-testRest("[H-17] a client that reads slowly is told of a gap, and costs no memory", async (peer, daemon) => {
+slowRest("[H-17] a client that reads slowly is told of a gap, and costs no memory", async (peer, daemon) => {
   const slow = await openEvents(peer, "?prefix=a");
   await using native = await connectRaw(daemon, "tcp");
   const rounds = 6_000;
@@ -268,7 +273,7 @@ testRest("[H-17] a client that reads slowly is told of a gap, and costs no memor
   await slow[Symbol.asyncDispose]();
 }, ["--output-bytes-max", "65536"]);
 
-testRest(
+slowRest(
   "[H-17] [I-11] a resumed stream leaves nothing behind for a reader that is behind",
   async (peer, daemon) => {
     await using events = await openEvents(peer);

@@ -57,6 +57,10 @@ Deno.test({
       const sample = 'distrilock_acquires_total{mode="EX",class="other",result="unavailable"}';
       return ((await scrape(daemon.httpPort)).get(sample) ?? 0) >= 2 * started.length;
     }, 30_000);
+    // The metric is a total, so a command that started late may not have been refused yet.
+    await eventually("three commands report the outage", () => {
+      return started.filter(({ errors }) => errors.includes("still trying\n")).length >= 3;
+    }, 30_000);
     const told = started.map(({ errors }) =>
       errors.match(/etcd does not answer: still trying\n/g)?.length ?? 0
     );

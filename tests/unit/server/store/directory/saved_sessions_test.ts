@@ -2033,7 +2033,7 @@ for (const [how, setMs] of CLOCKS) {
   );
 }
 
-Deno.test("[I-18] [P-86] a long journal is written anew in steps, and is true after each of them", () => {
+slowTest("[I-18] [P-86] a long journal is written anew in steps, and is true after each of them", () => {
   for (const [steps, isFull] of [[0, false], [2, false], [2, true], [9, false]] as const) {
     using bench = new StoreBench();
     const one = bench.daemon({ saves: true });
