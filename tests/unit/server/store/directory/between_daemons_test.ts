@@ -30,6 +30,7 @@ import { friends } from "../../../../support/lock_model_parts.ts";
 // The suite of stores over the local arbiter, and over the one for NFS on local files, with its worker in
 // this thread.
 import { severalDaemonsSuite } from "../../../../support/several_daemons_suite.ts";
+import { slowTest } from "../../../../support/short_run.ts";
 import { type BenchDaemon, StoreBench } from "../../../../support/store_bench.ts";
 
 /** Converts lock 1 without a wait; returns the type of the answer, or its code. */
@@ -326,7 +327,7 @@ function run(bench: StoreBench, crowds: Crowd[], ms: number): void {
   }
 }
 
-Deno.test("two daemons with endless waiters both keep getting the lock", () => {
+slowTest("two daemons with endless waiters both keep getting the lock", () => {
   for (const modes of [["EX", "EX"], ["EX", "PR"], ["CW", "PR"], ["PW", "PW"]] as const) {
     using bench = new StoreBench();
     const crowds = modes.map((mode) => new Crowd(bench, bench.daemon(), { mode }));
@@ -340,7 +341,7 @@ Deno.test("two daemons with endless waiters both keep getting the lock", () => {
   }
 });
 
-Deno.test("three daemons with endless waiters all keep getting the lock", () => {
+slowTest("three daemons with endless waiters all keep getting the lock", () => {
   using bench = new StoreBench();
   const crowds = (["EX", "PW", "EX"] as const).map((mode) => new Crowd(bench, bench.daemon(), { mode }));
   for (let round = 0; round < 5; round++) {
