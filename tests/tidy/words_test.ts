@@ -45,7 +45,7 @@ Deno.test("checkPurity looks at pure files only, and at their code only", () => 
     "client/protocol/a.ts",
     "server/lock/a.ts",
     "server/api/native.ts",
-"server/api/compat/original.ts",
+    "server/api/compat/original.ts",
     "client/errors.ts",
   ];
   deepEqual(paths.filter(where), paths);
