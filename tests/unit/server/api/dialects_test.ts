@@ -12,7 +12,7 @@ import { NO_NONCE, readTextLine, TextConversation } from "../../../../server/api
 // tests/conformance/legacy_json_test.ts.
 import { OPEN_ACCESS } from "../../../../server/session/access.ts";
 import { EtcdStore } from "../../../../server/store/etcd/etcd_store.ts";
-import type { SessionId, Store } from "../../../../server/store/store.ts";
+import type { Store } from "../../../../server/store/store.ts";
 import { startOnEtcd } from "../../../support/daemon.ts";
 import { within } from "../../../support/eventually.ts";
 import { FakeEtcd } from "../../../support/fake_etcd.ts";

@@ -36,6 +36,7 @@ export class ScriptedSessions {
   get wire(): Wire {
     const { said } = this;
     const wire = {
+      admit: () => undefined,
       send: (frame: string) => said.push(frame),
       close: (code: CloseCode) => said.push(`close ${code}`),
     };

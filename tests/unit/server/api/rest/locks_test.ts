@@ -1,11 +1,10 @@
 // HTTP locks in the moments that a request over a socket cannot be made to hit, their keys and their
 // repetitions. The clock is a number, clients are abort signals.
-import { deepEqual, equal, fail, match, notEqual, rejects, throws } from "node:assert/strict";
+import { deepEqual, equal, match, notEqual, rejects, throws } from "node:assert/strict";
 import { inspect } from "node:util";
 import { AssertionError } from "../../../../../server/runtime/assert.ts";
 import {
   type Asker,
-  askOnce,
   type HttpLock,
   HttpLocks,
   type HttpSessionParts,
@@ -17,7 +16,7 @@ import {
 import { Refusal } from "../../../../../server/api/rest/problem.ts";
 import type { RestAcquire } from "../../../../../server/api/rest/request.ts";
 import { OPEN_ACCESS } from "../../../../../server/session/access.ts";
-import { eventually, within } from "../../../../support/eventually.ts";
+import { within } from "../../../../support/eventually.ts";
 import { PartialAccess } from "../../../../support/partial_access.ts";
 import { Ear, SessionBench } from "../../../../support/session_bench.ts";
 
