@@ -470,17 +470,9 @@ function openStoreFor(
   const libc = resources.use(Libc.open(config.libc ?? undefined));
   if (!etcd) prepareDirectory(config, libc, log, clock);
   const timers = new Timers(() => clock.running.now());
-  const memoryBytes = memoryLimit((path) => readKernelText(libc, path));
-  const connectionsMax = config.fitsConnectionsToMemory
-    ? defaultConnectionsMax(memoryBytes)
-    : config.limits.connectionsMax;
-  const plan = planDescriptors(raiseDescriptorLimit(libc), { connectionsMax });
   const facts = etcd ? undefined : lookAtNfs(libc, directory);
-  const heapBytes = getHeapStatistics().heap_size_limit;
-  const locksMax = planLocks({ heapBytes, memoryBytes }, etcd ? "etcd" : "directory");
-  const connectionsPerAddressMax = planAddress(plan, config.limits);
-  const lowered = { ...plan, connectionsPerAddressMax, ...clientLimits(config.limits, facts?.leaseMs, log) };
-  const limits = { ...config.limits, ...lowered, locksMax };
+  const { plan, limits: fitted } = fitLimits(config, libc);
+  const limits = { ...fitted, ...clientLimits(config.limits, facts?.leaseMs, log) };
   // Reads the host name from the kernel, since asking the runtime takes one more permission.
   const host = readKernelText(libc, "/proc/sys/kernel/hostname")?.trim();
   const serverName = config.serverName ?? host ?? "distrilock";
@@ -530,6 +522,19 @@ function openStoreFor(
   const storeKind = etcd ? "etcd" : "directory";
   const told = { timers, store, storeKind, sessions, audit, reloadAccessKeys, locks, operations };
   return { libc, clock, serverName, limits, plan, ...told };
+}
+
+/** Lowers the configured limits to fit the memory and file descriptors of this process. */
+function fitLimits(config: Config, libc: Libc) {
+  const memoryBytes = memoryLimit((path) => readKernelText(libc, path));
+  const connectionsMax = config.fitsConnectionsToMemory
+    ? defaultConnectionsMax(memoryBytes)
+    : config.limits.connectionsMax;
+  const plan = planDescriptors(raiseDescriptorLimit(libc), { connectionsMax });
+  const heapBytes = getHeapStatistics().heap_size_limit;
+  const locksMax = planLocks({ heapBytes, memoryBytes }, config.etcd ? "etcd" : "directory");
+  const connectionsPerAddressMax = planAddress(plan, config.limits);
+  return { plan, limits: { ...config.limits, ...plan, connectionsPerAddressMax, locksMax } };
 }
 
 /** Creates the directory if it is missing, and refuses one that is unfit for locks. */

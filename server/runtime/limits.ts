@@ -232,7 +232,7 @@ export function memoryLimit(read: (path: string) => string | undefined): number 
   return Math.min(...[hostBytes, ...paths.map((path) => Number(read(path)))].filter((bytes) => bytes > 0));
 }
 
-/** Returns the default connection limit for this much memory: a slow reader buffers about `outputBytesMax`. */
+/** Fits the default connection limit to the memory: a slow reader buffers about `outputBytesMax`. */
 export function defaultConnectionsMax(memoryBytes: number): number {
   return Math.min(DEFAULT_LIMITS.connectionsMax, Math.ceil(memoryBytes / DEFAULT_LIMITS.outputBytesMax));
 }

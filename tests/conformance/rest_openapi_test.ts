@@ -7,7 +7,8 @@ import type { ErrorCode } from "../../client/protocol/codes.ts";
 import { ALWAYS, openApiDocument, REST_OPERATIONS, WITH_BODY } from "../../server/api/rest/openapi.ts";
 import { SYSTEM_CLOCK } from "../../server/runtime/clock.ts";
 import { STATUS_OF } from "../../server/api/rest/problem.ts";
-import { createApp, type HttpParts } from "../../server/api/rest/routes.ts";
+import type { HttpParts } from "../../server/api/rest/context.ts";
+import { createApp } from "../../server/api/rest/routes.ts";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import {
   type RestAnswer,

@@ -19,7 +19,12 @@ import {
 } from "../../../ffi/file_calls.ts";
 import { descriptorLimit, type KernelTextCalls, type Libc, type LimitCalls } from "../../../ffi/libc.ts";
 import { SYSTEM_CLOCK } from "../../runtime/clock.ts";
-import { type Limits, LimitsError, planDescriptors } from "../../runtime/limits.ts";
+import {
+  DESCRIPTORS_PER_CONNECTION,
+  type Limits,
+  LimitsError,
+  planDescriptors,
+} from "../../runtime/limits.ts";
 import type { Log } from "../../runtime/log.ts";
 import { isOfSystem } from "../../runtime/system_error.ts";
 import { ENDED } from "../directory/journal.ts";
@@ -371,7 +376,7 @@ export function judgeDescriptors(hard: number, limits: Pick<Limits, "connections
     const { connectionsMax, lockFilesMax } = planDescriptors(hard, limits);
     const text = `${hard}: enough for ${connectionsMax} connections and ${lockFilesMax} lock files`;
     if (connectionsMax >= limits.connectionsMax * ENOUGH) return ok(text);
-    const wanted = 2 * limits.connectionsMax + 100;
+    const wanted = 2 * DESCRIPTORS_PER_CONNECTION * limits.connectionsMax + 100;
     const advice = `raise the hard limit to ${wanted} or more (LimitNOFILE=, ulimit -Hn), or lower ` +
       `--connections-max, which is ${limits.connectionsMax}`;
     return warn(text, advice);

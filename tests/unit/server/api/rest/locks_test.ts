@@ -190,10 +190,12 @@ Deno.test("[H-9] [H-52] a request that is repeated from another host, its labels
 Deno.test("[H-9] a repetition gets no lock whose release is not answered yet", async () => {
   using bench = new LockBench();
   const lock = await bench.ask({ idempotencyKey: "k" }).lock;
-  bench.lines = [];
+  const release = bench.store.release.bind(bench.store);
+  let finishRelease = () => {};
+  bench.store.release = (...command) => void (finishRelease = () => release(...command));
   const released = bench.locks.release(lock);
   await rejects(bench.ask({ idempotencyKey: "k" }).lock, refusedAs("NOT_HELD"));
-  for (const { work } of bench.lines.splice(0)) work();
+  finishRelease();
   await released;
   await bench.checkEmpty();
 });

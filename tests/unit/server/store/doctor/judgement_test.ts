@@ -95,7 +95,7 @@ Deno.test("judgeWriting says what to change for each kind of failure", () => {
 Deno.test("judgeDescriptors wants nine tenths of the connections that the limits name", () => {
   const wanted = { connectionsMax: 1_000 };
   deepEqual(
-    [111, 112, 1_879, 1_880, Infinity].map((hard) => judgeDescriptors(hard, wanted).verdict),
+    [191, 192, 5_495, 5_496, Infinity].map((hard) => judgeDescriptors(hard, wanted).verdict),
     ["fail", "warn", "warn", "ok", "ok"],
   );
   // What is advised is enough.

@@ -502,50 +502,56 @@ Deno.test("[P-86] EtcdStore: a thousand reads take a few calls, and none when th
   equal(await read(b), 0);
 });
 
-Deno.test("[P-86] EtcdStore holds a client up that has tens of thousands of unanswered commands, until it is answered", async () => {
-  await using stage = new FakeEtcdStage({ daemons: 1 });
-  const [store] = stage.stores as [EtcdStore];
-  const sessions = ["a", "b", "c", "other"] as SessionId[];
-  const [a, b, c, other] = sessions as [SessionId, SessionId, SessionId, SessionId];
-  for (const id of sessions) {
-    store.openSession(id, undefined, 0, { graceMs: 0, account: id === other ? "ana" : "eve" });
-    store.acquire({ session: id, request: 1, names: [id], mode: "EX", waitMs: 0 }, 0);
-  }
-  await stage.settle();
-  stage.effects = [];
-  // Nobody has to stop who renews all its locks at once, and waits for another.
-  for (let request = 2; request <= 10_001; request++) store.renew({ session: a, request, lock: 1 });
-  equal(store.backlogOf(a), undefined);
-  for (let request = 2; !store.backlogOf(b) && request < 100_000; request++) store.who(b, request, "x");
-  store.renew({ session: other, request: 2, lock: 1 });
-  const isHeldUp = () => sessions.map((session) => store.backlogOf(session) !== undefined);
-  deepEqual(isHeldUp(), [true, true, false, false], "one command of each session is carried out");
-  store.verify({ session: c, request: 2, lock: 1 });
-  deepEqual(isHeldUp(), [true, true, true, false]);
-  const backlogs = sessions.map((session) => store.backlogOf(session));
-  await Promise.all([...backlogs, stage.settle()]);
-  deepEqual(isHeldUp(), [false, false, false, false]);
-  ok(stage.effects.length < 40_000, `${stage.effects.length} commands were taken`);
-});
+slowTest(
+  "[P-86] EtcdStore holds a client up that has tens of thousands of unanswered commands, until it is answered",
+  async () => {
+    await using stage = new FakeEtcdStage({ daemons: 1 });
+    const [store] = stage.stores as [EtcdStore];
+    const sessions = ["a", "b", "c", "other"] as SessionId[];
+    const [a, b, c, other] = sessions as [SessionId, SessionId, SessionId, SessionId];
+    for (const id of sessions) {
+      store.openSession(id, undefined, 0, { graceMs: 0, account: id === other ? "ana" : "eve" });
+      store.acquire({ session: id, request: 1, names: [id], mode: "EX", waitMs: 0 }, 0);
+    }
+    await stage.settle();
+    stage.effects = [];
+    // Nobody has to stop who renews all its locks at once, and waits for another.
+    for (let request = 2; request <= 10_001; request++) store.renew({ session: a, request, lock: 1 });
+    equal(store.backlogOf(a), undefined);
+    for (let request = 2; !store.backlogOf(b) && request < 100_000; request++) store.who(b, request, "x");
+    store.renew({ session: other, request: 2, lock: 1 });
+    const isHeldUp = () => sessions.map((session) => store.backlogOf(session) !== undefined);
+    deepEqual(isHeldUp(), [true, true, false, false], "one command of each session is carried out");
+    store.verify({ session: c, request: 2, lock: 1 });
+    deepEqual(isHeldUp(), [true, true, true, false]);
+    const backlogs = sessions.map((session) => store.backlogOf(session));
+    await Promise.all([...backlogs, stage.settle()]);
+    deepEqual(isHeldUp(), [false, false, false, false]);
+    ok(stage.effects.length < 40_000, `${stage.effects.length} commands were taken`);
+  },
+);
 
-Deno.test("[P-86] EtcdStore holds a client up whose commands are refused, and still wait behind another", async () => {
-  await using stage = new FakeEtcdStage({ daemons: 1 });
-  await playOnStores(stage, "a 1 PR -> +a1");
-  const [store, session] = [stage.home("a") as EtcdStore, "a" as SessionId];
-  stage.etcd.isDown = true;
-  store.verify({ session, request: 2, lock: 1 });
-  for (let request = 3; request < 70_000; request += 2) {
-    store.convert({ session, request, lock: 1, mode: "EX", waitMs: 0 });
-    store.cancel(session, request + 1, request);
-  }
-  await breathe();
-  equal(stage.effects.length, 69_998, "all but the first are answered");
-  const backlog = store.backlogOf(session);
-  ok(backlog);
-  stage.etcd.isDown = false;
-  await Promise.all([backlog, stage.settle()]);
-  equal(store.backlogOf(session), undefined);
-});
+slowTest(
+  "[P-86] EtcdStore holds a client up whose commands are refused, and still wait behind another",
+  async () => {
+    await using stage = new FakeEtcdStage({ daemons: 1 });
+    await playOnStores(stage, "a 1 PR -> +a1");
+    const [store, session] = [stage.home("a") as EtcdStore, "a" as SessionId];
+    stage.etcd.isDown = true;
+    store.verify({ session, request: 2, lock: 1 });
+    for (let request = 3; request < 70_000; request += 2) {
+      store.convert({ session, request, lock: 1, mode: "EX", waitMs: 0 });
+      store.cancel(session, request + 1, request);
+    }
+    await breathe();
+    equal(stage.effects.length, 69_998, "all but the first are answered");
+    const backlog = store.backlogOf(session);
+    ok(backlog);
+    stage.etcd.isDown = false;
+    await Promise.all([backlog, stage.settle()]);
+    equal(store.backlogOf(session), undefined);
+  },
+);
 
 Deno.test("[P-86] EtcdStore holds nobody up for the reads of a session that has ended", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
@@ -558,7 +564,7 @@ Deno.test("[P-86] EtcdStore holds nobody up for the reads of a session that has 
   await stage.settle();
 });
 
-Deno.test("[P-86] EtcdStore does not hold a client up whose conversions wait for others", async () => {
+slowTest("[P-86] EtcdStore does not hold a client up whose conversions wait for others", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
   const [store] = stage.stores as [EtcdStore];
   const [a, b] = ["a", "b"] as [SessionId, SessionId];
