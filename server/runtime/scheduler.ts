@@ -10,6 +10,9 @@
 import type { TurnClock } from "./clock.ts";
 import { WORK_BUDGET_MS } from "./deadlines.ts";
 
+/** Bounds the polls between two budgets, so that a steady stream of arrivals cannot stall the queue. */
+const POLLS_MAX = 8;
+
 export class Scheduler {
   readonly #clock: TurnClock;
   /** Resolves when the runtime has polled its sockets. */
@@ -46,10 +49,16 @@ export class Scheduler {
     work();
     this.#clock.stand(undefined);
     this.#budgetMs = this.#deadlineMs - this.#clock.running.now();
-    if (this.#budgetMs <= 0) void this.nextPoll().then(() => this.#drain());
+    if (this.#budgetMs <= 0) void this.#pollAndDrain();
   }
 
-  #drain(): void {
+  async #pollAndDrain(): Promise<void> {
+    // One poll completes at most 128 reads and writes, not necessarily the oldest. Polling until no more work
+    // arrives moves the runtime's backlog into our queue, where the order is fair.
+    for (let polls = 0, queued = -1; polls < POLLS_MAX && this.#queue.length > queued; polls++) {
+      queued = this.#queue.length;
+      await this.nextPoll();
+    }
     this.#budgetMs = WORK_BUDGET_MS;
     while (this.#budgetMs > 0 && this.#queue.length > 0) this.#execute(this.#queue.shift()!);
   }

@@ -1,6 +1,7 @@
 // The rules of docs/dialects.md section 3, over real sockets against real daemons.
 import { deepEqual, equal, match, notEqual } from "node:assert/strict";
 import { startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
+import { withLimit } from "../support/limits.ts";
 import { eventually } from "../support/eventually.ts";
 import { readToEnd } from "../support/hostile_input.ts";
 import { rawHttp, UPGRADE } from "../support/raw_http.ts";
@@ -218,6 +219,7 @@ testDutch(
     await readToEnd(socket);
     equal((await peer.ask("GET /v1/names/smuggle")).body.heldCount, 0);
   },
+  [withLimit("helloTimeoutMs", 300)],
 );
 
 testDutch("[D-4] a name that others use with slots is not had, which is no error", async (peer) => {

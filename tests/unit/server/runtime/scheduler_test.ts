@@ -8,7 +8,7 @@ import { Scheduler } from "../../../../server/runtime/scheduler.ts";
 Deno.test("[P-86] busy connections alternate, with a poll whenever the budget is used up", async () => {
   let [nowMs, trace] = [0, ""];
   const scheduler = new Scheduler(new TurnClock({ now: () => nowMs, wallMs: () => 0 }), () => {
-    trace += "|";
+    if (!trace.endsWith("|")) trace += "|";
     return new Promise((resolve) => setTimeout(resolve, 0));
   });
   await Promise.all([..."abc"].map(async (name) => {

@@ -18,6 +18,7 @@ import { Resource } from "../../../../../server/lock/request.ts";
 import { slotNames } from "../../../../../server/lock/slots.ts";
 import { eventually } from "../../../../support/eventually.ts";
 import { FakeEtcd } from "../../../../support/fake_etcd.ts";
+import { slowTest } from "../../../../support/short_run.ts";
 import { breathe, countCalls, pass, said, steps, turnsPass } from "../../../../support/stage_steps.ts";
 import { playOnStores } from "../../../../support/store_scenario.ts";
 import { EtcdStage, FakeEtcdStage } from "../../../../support/store_stage.ts";
