@@ -12,6 +12,7 @@
  * @module
  */
 import { AsyncLocalStorage } from "node:async_hooks";
+import { Buffer } from "node:buffer";
 import { errorAsFalse } from "../api/compat/double_dutch.ts";
 import type { Converse, Dialects } from "../api/conversation.ts";
 import { problemAnswer } from "../api/rest/problem.ts";
@@ -32,6 +33,8 @@ import { upgrade } from "./websocket.ts";
 import { detectProtocol, wrongPortResponse } from "./wrong_port.ts";
 
 const LOOPBACK = "127.0.0.1";
+/** See {@link hideH2cOffer}. It has the same length as "upgrade". */
+const HIDDEN_UPGRADE = "x-offer";
 const CHUNK_HEADERS_BYTES = 256;
 const WEBSOCKET_PATHS: ReadonlyMap<string, "native" | "legacy"> = new Map([
   ["/v1/ws", "native"],
@@ -113,7 +116,10 @@ export class HttpServer {
     this.#relays.add(relay);
     connections.batch(() => connections.admission.add(relay));
     relay.setTimeout(connections.limits.requestTimeoutMs);
-    await relay.run(async (first) => this.#wrongPort(first, relay) ?? await this.#connectInner(relay));
+    await relay.run(async (first) => {
+      hideH2cOffer(first);
+      return this.#wrongPort(first, relay) ?? await this.#connectInner(relay);
+    });
     this.#relays.delete(relay);
     this.#responses.delete(relay);
   }
@@ -167,7 +173,8 @@ export class HttpServer {
     // Behind a proxy, an ignored upgrade or unusual framing could desynchronise the connection (RFC 9112
     // section 11.2), so such a request is its last.
     const coding = request.headers.get("transfer-encoding") ?? "chunked";
-    const isLast = relay.hasSentLastResponse = request.headers.has("upgrade") || coding !== "chunked";
+    const hasOffer = request.headers.has("upgrade") || request.headers.has(HIDDEN_UPGRADE);
+    const isLast = relay.hasSentLastResponse = hasOffer || coding !== "chunked";
     const extra = { ...pages.corsHeaders(request.headers), ...isLast && { connection: "close" } };
     if (body instanceof ResponseStream) this.#stream(body, relay);
     else this.#awaitNextRequest(relay);
@@ -276,4 +283,16 @@ function headBytes({ method, url, headers }: Request): number {
   for (const [name, value] of headers) bytes += name.length + value.length + ": \r\n".length;
   // A chunked body also has chunk headers, which the runtime does not show us.
   return headers.has("transfer-encoding") ? bytes + CHUNK_HEADERS_BYTES : bytes;
+}
+
+/**
+ * Renames an `Upgrade: h2c` header in the first bytes of a connection, in place. Java's HTTP client sends it
+ * by default, and `Deno.serve` (2.9.6) rejects it on a request with a body. The response closes the
+ * connection, so the client's next offer is again at the start of one.
+ */
+function hideH2cOffer(first: Uint8Array): void {
+  const bytes = Buffer.from(first.buffer, first.byteOffset, first.length);
+  const [head = ""] = bytes.toString("latin1").split("\r\n\r\n", 1);
+  const index = head.search(/^upgrade: *h2c$/im);
+  if (index > 0) bytes.write(HIDDEN_UPGRADE, index);
 }

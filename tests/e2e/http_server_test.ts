@@ -686,3 +686,20 @@ Deno.test("the HTTP port recovers when the inner listener runs out of descriptor
   equal((await health()).status, 200);
   equal((await holder.ask({ id: 2, op: "ping" })).ok, true);
 });
+
+Deno.test("[H-20] a POST that offers h2c, as Java's default client does, acquires its lock", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path);
+  const body = '{"name":"a"}';
+  const { status, text } = await rawHttp(daemon.httpPort, [
+    "POST /v1/locks HTTP/1.1",
+    "Connection: Upgrade, HTTP2-Settings",
+    `Content-Length: ${body.length}`,
+    "Host: localhost",
+    "HTTP2-Settings: AAEAAEAAAAIAAAAA",
+    "Upgrade: h2c",
+    "Content-Type: application/json",
+  ], body);
+  equal(status, 201);
+  match(text, /^connection: close\r$/m);
+});
