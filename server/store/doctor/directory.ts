@@ -20,6 +20,7 @@ import {
 import { descriptorLimit, type KernelTextCalls, type Libc, type LimitCalls } from "../../../ffi/libc.ts";
 import { SYSTEM_CLOCK } from "../../runtime/clock.ts";
 import {
+  DEFAULT_LIMITS,
   DESCRIPTORS_PER_CONNECTION,
   type Limits,
   LimitsError,
@@ -375,7 +376,9 @@ export function judgeDescriptors(hard: number, limits: Pick<Limits, "connections
   try {
     const { connectionsMax, lockFilesMax } = planDescriptors(hard, limits);
     const text = `${hard}: enough for ${connectionsMax} connections and ${lockFilesMax} lock files`;
-    if (connectionsMax >= limits.connectionsMax * ENOUGH) return ok(text);
+    // The default is a generous ceiling, not something the operator asked for.
+    const isDefault = limits.connectionsMax === DEFAULT_LIMITS.connectionsMax;
+    if (connectionsMax >= (isDefault ? 1_000 : limits.connectionsMax * ENOUGH)) return ok(text);
     const wanted = 2 * DESCRIPTORS_PER_CONNECTION * limits.connectionsMax + 100;
     const advice = `raise the hard limit to ${wanted} or more (LimitNOFILE=, ulimit -Hn), or lower ` +
       `--connections-max, which is ${limits.connectionsMax}`;
