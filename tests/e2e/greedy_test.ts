@@ -142,7 +142,9 @@ for (const [transport, hasTls] of TRANSPORTS.flatMap((each) => [[each, false], [
       using greedy = startGreedy(daemon, "pairs", ca ? { caCerts: [ca] } : {});
       await eventually("the greedy ones are at work", () => greedy.answers > 50);
       await Promise.all(releases.map((release) => release()));
-      equal((await Array.fromAsync(client.list({ prefix: "last/" }))).length, 0);
+      // The runtime closes a WebSocket without waiting for the requests that are still queued.
+      const isReleased = async () => (await Array.fromAsync(client.list({ prefix: "last/" }))).length === 0;
+      ok(await (transport === "tcp" ? isReleased() : eventually("all releases", isReleased)));
     },
   });
 }

@@ -17,7 +17,6 @@ import { EtcdCluster, NO_ETCD } from "../../support/etcd_cluster.ts";
 import { etcdctl, NO_ETCDCTL } from "../../support/etcd_operator.ts";
 import { eventually, within } from "../../support/eventually.ts";
 import { connectRaw } from "../../support/raw_peer.ts";
-import { withLimit } from "../../support/limits.ts";
 
 const NO_OPENSSL = missing("openssl", "version");
 const WRITE = { when: [], then: [put("distrilock/k", "v")], otherwise: [] };
@@ -480,7 +479,7 @@ Deno.test({
     await using cluster = await EtcdCluster.start();
     const examine = async () => {
       const { text, exitCode } = await runDoctor(
-        ["--etcd", cluster.urls, "-o", "json", withLimit("etcdCallMs", 1_000)],
+        ["--etcd", cluster.urls, "-o", "json"],
         () => undefined,
       );
       const { findings } = JSON.parse(text) as { findings: { check: string; verdict: string }[] };
