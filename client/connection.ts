@@ -89,7 +89,7 @@ export class Connection implements TransportEvents {
 
   /**
    * Closes the connection when the server was silent for three heartbeats; after one, calls `ask` to request
-   * a sign of life (`docs/protocol.md` [P-17]). Heartbeats are counted, not milliseconds: a client that was
+   * a sign of life (`docs/internals/protocol.md` [P-17]). Heartbeats are counted, not milliseconds: a client that was
    * suspended itself first reads what arrived meanwhile, and then counts the next one.
    */
   watch(clock: Clock, beatMs: number, ask: () => void): void {
@@ -200,7 +200,7 @@ interface Pending {
 /**
  * The requests of one session: numbers them, and passes each answer to its caller at the moment that it
  * arrives. They outlive a connection: unanswered requests are repeated over the next one under the same id,
- * which the protocol makes harmless ([P-25], [P-30], [P-42] of `docs/protocol.md`).
+ * which the protocol makes harmless ([P-25], [P-30], [P-42] of `docs/internals/protocol.md`).
  */
 export class Requests {
   readonly #clock: Clock;

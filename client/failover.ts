@@ -474,7 +474,7 @@ export class Failover implements SessionEvents {
       }
       const error = together(failures);
       // An idle session loses nothing, and the next one may be opened at another server. But a cluster may
-      // still have what a daemon has refused: only a resume finds that out ([P-15] of `docs/protocol.md`).
+      // still have what a daemon has refused: only a resume finds that out ([P-15] of `docs/internals/protocol.md`).
       if (reconnect && session.isIdle && !isCluster) session.over(error);
       if (session.end !== undefined) return;
       await this.#retryAfter(Math.min(delayMs(round), session.remainingMs() / 2), error, search.signal);

@@ -150,7 +150,7 @@ export class Lease {
     if (asked !== undefined) this.#asked.delete(asked);
     const isUnsure = cause instanceof LockError && ["STORE_UNAVAILABLE", "CANCELLED"].includes(cause.code);
     const { sinceMs = Infinity, lifeMs = Infinity } = this.#life ?? {};
-    // The server may count the old duration or the new one ([P-43] of `docs/protocol.md`).
+    // The server may count the old duration or the new one ([P-43] of `docs/internals/protocol.md`).
     if (isUnsure && asked !== undefined && asked.lifeMs < lifeMs) {
       this.#live(Math.min(asked.sinceMs, sinceMs + lifeMs - asked.lifeMs), asked.lifeMs);
     }

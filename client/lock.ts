@@ -694,7 +694,7 @@ class SessionLock implements Lock {
 
 /**
  * How long after the end of a wait its answer may arrive, in milliseconds: a second for the server ([I-17] of
- * `docs/guarantees.md`), and one for the network.
+ * `docs/internals/guarantees.md`), and one for the network.
  */
 export const ANSWER_MS = 2_000;
 

@@ -17,7 +17,7 @@
  * - ENDED: every request was rejected, every lock lost, and later requests are rejected at once.
  *
  * Two leases are renewed by pings. That of the _session_ lasts for its grace, or, without one, for three
- * heartbeats, after which the server ends the session, too ([P-17] of `docs/protocol.md`). The _validity_
+ * heartbeats, after which the server ends the session, too ([P-17] of `docs/internals/protocol.md`). The _validity_
  * ([P-18]) is the time for which the server guarantees the locks, if it limits that: after it they are lost,
  * and the session goes on.
  *

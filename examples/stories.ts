@@ -1,5 +1,5 @@
 /**
- * Plays the stories of `docs/guarantees.md` against real daemons, and prints what happened:
+ * Plays the stories of `docs/internals/guarantees.md` against real daemons, and prints what happened:
  *
  *     deno run -A examples/stories.ts
  *

@@ -3,7 +3,7 @@
  * job and the hooks of a service manager need it.
  *
  * Between the commands the session of the lock has no connection: it is _detached_ ([P-15] of
- * `docs/protocol.md`). Its id and secret are the key with which a later command resumes it. The lock has a
+ * `docs/internals/protocol.md`). Its id and secret are the key with which a later command resumes it. The lock has a
  * `ttl`, so it ends by itself when no later command comes.
  *
  * @module

@@ -4,7 +4,7 @@
  *
  * With a terminal, the command stays in the process group of its parent, so that the terminal's job control
  * (Ctrl-C, Ctrl-Z, password prompts) reaches both. Without one, it leads a session, which can be ended as a
- * whole. `docs/design/0011` says why.
+ * whole. `docs/internals/design/0011` says why.
  *
  * Sources: proc_pid_stat(5), proc_pid_environ(5), signal(7), nohup(1).
  *

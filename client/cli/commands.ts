@@ -1,6 +1,6 @@
 /**
  * The commands of the client in one table, from which their parsing, their help, their completion and the
- * check of `docs/cli.md` are derived. To add a command, add a row here and the function that it names.
+ * check of `docs/reference/cli.md` are derived. To add a command, add a row here and the function that it names.
  *
  * @module
  */

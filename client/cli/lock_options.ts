@@ -256,7 +256,7 @@ export function fitTimes({ isGentle, ttlMs, maxHoldMs, atLeastMs, ...given }: Gi
 }
 
 /**
- * Smallest share of the guaranteed time ([P-18] of `docs/protocol.md`) that is left in normal operation. A
+ * Smallest share of the guaranteed time ([P-18] of `docs/internals/protocol.md`) that is left in normal operation. A
  * third may have passed since the server heard from its own store, and it is asked again after a third of
  * what it said.
  */

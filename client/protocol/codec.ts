@@ -1,5 +1,5 @@
 /**
- * Encodes and decodes the messages of the native protocol, one per frame (`docs/protocol.md` sections 2 to
+ * Encodes and decodes the messages of the native protocol, one per frame (`docs/internals/protocol.md` sections 2 to
  * 4), by the tables in `operations.ts`: first requests, then answers and pushes. The check for each word of
  * the tables is here: in `CHECKS` for requests, in `SHAPES` for answers.
  *

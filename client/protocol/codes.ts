@@ -36,7 +36,7 @@ export interface Fault<Code extends ErrorCode = ErrorCode> {
 }
 
 /**
- * Every error code with its meaning. `docs/protocol.md` section 6 prints this table; web pages need not load
+ * Every error code with its meaning. `docs/internals/protocol.md` section 6 prints this table; web pages need not load
  * the texts.
  */
 export const ERROR_CODES: Readonly<Record<ErrorCode, string>> = {

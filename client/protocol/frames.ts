@@ -1,5 +1,5 @@
 /**
- * Splits a stream of bytes into the lines of the native protocol on TCP (`docs/protocol.md` [P-1], [P-3],
+ * Splits a stream of bytes into the lines of the native protocol on TCP (`docs/internals/protocol.md` [P-1], [P-3],
  * [P-4], [P-6], [P-7]).
  *
  * The parser is pushed: it never waits, and keeps no reference to the caller's buffer, so that one buffer can

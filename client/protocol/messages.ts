@@ -1,6 +1,6 @@
 /**
  * The messages of the native protocol, the same on TCP (one JSON object a line) and on WebSocket (one JSON
- * object a text frame). `docs/protocol.md` is normative.
+ * object a text frame). `docs/internals/protocol.md` is normative.
  *
  * A client sends requests, the server sends answers (one for each request, in any order) and pushes. Their
  * types are derived from the tables in `operations.ts`; the types of their fields are in `fields.ts`.

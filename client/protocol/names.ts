@@ -1,5 +1,5 @@
 /**
- * Checks lock names (`docs/protocol.md` [P-20]): 1 to 200 bytes of `A-Z a-z 0-9 . _ - : / @ ~ + =`, not
+ * Checks lock names (`docs/internals/protocol.md` [P-20]): 1 to 200 bytes of `A-Z a-z 0-9 . _ - : / @ ~ + =`, not
  * beginning with `/`, without a `.` or `..` path segment.
  *
  * Some interfaces accept any text as a name: the Web Locks API, GoDistLock, DoubleDutch. Characters that a

@@ -1,6 +1,6 @@
 /**
  * Every operation of the native protocol as a row of one table: the fields of its request with their checks,
- * the right that it needs, and the fields of its answer. `docs/protocol.md` is normative.
+ * the right that it needs, and the fields of its answer. `docs/internals/protocol.md` is normative.
  *
  * To add an operation, add a row here and its handler in `server/session/session.ts`. The types of requests
  * and answers (`messages.ts`), their checks on both sides and the OpenAPI document are derived from the row.

@@ -1,5 +1,5 @@
 /**
- * Checks free texts of the native protocol (`docs/protocol.md` [P-14], [P-28]): at most 256 bytes of UTF-8
+ * Checks free texts of the native protocol (`docs/internals/protocol.md` [P-14], [P-28]): at most 256 bytes of UTF-8
  * without control characters, so that any terminal and any log line can show them. Characters that embed,
  * override or isolate a text direction are refused as well: they change the order in which later text is
  * shown (Unicode Standard Annex 9, section 2).

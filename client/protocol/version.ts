@@ -6,7 +6,7 @@
  */
 
 /**
- * The version of the native protocol that this code speaks. A hello names it; see `docs/protocol.md` [P-10].
+ * The version of the native protocol that this code speaks. A hello names it; see `docs/internals/protocol.md` [P-10].
  */
 export const PROTOCOL_VERSION = 1;
 

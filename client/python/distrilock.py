@@ -14,7 +14,7 @@ so it is lost here before the server may give it away, whatever is heard from th
 session goes on over another connection, which is opened in a thread of its own. What was lost is never
 acquired again in silence.
 
-All times are in seconds. [P-18] is a rule of docs/protocol.md.
+All times are in seconds. [P-18] is a rule of docs/internals/protocol.md.
 """
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ Done = Callable[[Message, float], None]
 
 
 class LockError(Exception):
-    """A request was refused: look at the class or at `code` (docs/protocol.md, section 6)."""
+    """A request was refused: look at the class or at `code` (docs/internals/protocol.md, section 6)."""
 
     def __init__(self, message: str, code: str = "INTERNAL", **details: Any) -> None:
         super().__init__(message)
@@ -182,7 +182,7 @@ class Client:
     fork the child has a session of its own.
 
     Without `servers`, these, the access key and the authorities to trust are those of the command line:
-    DISTRILOCK_SERVER, DISTRILOCK_ACCESS_KEY_FILE, DISTRILOCK_CA_FILE, or a settings file (docs/cli.md).
+    DISTRILOCK_SERVER, DISTRILOCK_ACCESS_KEY_FILE, DISTRILOCK_CA_FILE, or a settings file (docs/reference/cli.md).
 
     - `name` and `host` tell people who wait for a lock who holds it. Default: the user and this host.
     - `access_key` is a text, or a function that is called before each connection, in another thread.

@@ -1,6 +1,6 @@
 /**
  * The client's side of TLS on Deno, with the runtime's own TLS in place of `node:tls`. That of Deno 2.9.6
- * accepts a forged certificate: see `docs/design/0029-tls-on-deno.md`.
+ * accepts a forged certificate: see `docs/internals/design/0029-tls-on-deno.md`.
  *
  * @module
  */

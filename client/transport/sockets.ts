@@ -1,5 +1,5 @@
 /**
- * TCP and TLS: one message per line (`docs/protocol.md` [P-1]). It needs Node's API, and is loaded only
+ * TCP and TLS: one message per line (`docs/internals/protocol.md` [P-1]). It needs Node's API, and is loaded only
  * when a `distrilock://` or `distrilocks://` address is used, so never in browsers.
  *
  * @module

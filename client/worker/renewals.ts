@@ -157,7 +157,7 @@ function plain(error: unknown): PlainError {
 
 /**
  * Ids of the worker's requests begin here, far above those of its client, which rise separately ([P-25] of
- * `docs/protocol.md`).
+ * `docs/internals/protocol.md`).
  */
 const FIRST_ID = 2 ** 52;
 /** A server that vouches for less is asked as often as one that vouches for this, in milliseconds. */
@@ -181,7 +181,7 @@ interface Renewal {
 export class Renewals {
   /**
    * The number of `lost` pushes that the client has not handled yet. Until it has, answers to pings are not
-   * confirmed: they vouch only for locks whose loss was not told ([P-18] of `docs/protocol.md`).
+   * confirmed: they vouch only for locks whose loss was not told ([P-18] of `docs/internals/protocol.md`).
    */
   unheardLosses = 0;
   readonly #options: RenewalsOptions;

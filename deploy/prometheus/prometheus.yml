@@ -12,7 +12,7 @@ scrape_configs:
     # Where the daemon has TLS:
     # scheme: https
     # tls_config: { ca_file: /etc/prometheus/distrilock-ca.pem }
-    # Where the daemon has a file of access keys, one whose key may read some name (docs/metrics.md):
+    # Where the daemon has a file of access keys, one whose key may read some name (docs/reference/metrics.md):
     # authorization: { credentials_file: /etc/prometheus/distrilock.access-key }
     static_configs:
       - targets: ["127.0.0.1:13124"]

@@ -1,5 +1,5 @@
 /**
- * The stories of `docs/guarantees.md`.
+ * The stories of `docs/internals/guarantees.md`.
  *
  * @module
  */

@@ -51,7 +51,7 @@ export interface Wire {
 }
 
 /**
- * Returns the profile of the peer, for others who wait for its locks ([P-14] of `docs/protocol.md`). The host
+ * Returns the profile of the peer, for others who wait for its locks ([P-14] of `docs/internals/protocol.md`). The host
  * is its address, unless it names another one.
  */
 export function profileAt({ transport, peer }: Wire, client?: ClientProfile): ClientProfile | undefined {

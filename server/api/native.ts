@@ -1,5 +1,5 @@
 /**
- * The native dialect: the requests and answers of `docs/protocol.md`, one JSON object per frame.
+ * The native dialect: the requests and answers of `docs/internals/protocol.md`, one JSON object per frame.
  *
  * ```text
  *   NEW ──hello──▶ OPEN ──▶ OVER      [ended, hangUp, bye]; from NEW too

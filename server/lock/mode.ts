@@ -1,7 +1,7 @@
 /**
  * The compatibility matrix of the six lock modes, as bit masks.
  *
- * Source: HP OpenVMS Programming Concepts Manual, "Compatibility of Lock Modes"; `docs/protocol.md` [P-22].
+ * Source: HP OpenVMS Programming Concepts Manual, "Compatibility of Lock Modes"; `docs/internals/protocol.md` [P-22].
  *
  * @module
  */

@@ -108,7 +108,7 @@ function durations(name: string, help: string, read: (locks: LockTally) => Distr
 }
 
 /**
- * All metrics, in the order of the output. `docs/metrics.md` prints this table, and a test compares the two.
+ * All metrics, in the order of the output. `docs/reference/metrics.md` prints this table, and a test compares the two.
  * A lock name is never a label, and no label has a value from a client.
  */
 export const METRICS: readonly Metric[] = [

@@ -1,7 +1,7 @@
 /**
  * The interface between sessions and the stores that enforce exclusion. Commands are calls; all results are
  * effects, at once or later. A local directory answers within the call, one on NFS when its worker has
- * answered, etcd when the cluster has. `docs/design/0001-store-seam.md` follows one lock through all three.
+ * answered, etcd when the cluster has. `docs/internals/design/0001-store-seam.md` follows one lock through all three.
  *
  * Rules: every command is answered by exactly one effect (two for a cancel that finds a waiter: `refused`
  * with CANCELLED for the acquire, then `cancelled`). Effects of one session come in the order in which they

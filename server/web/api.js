@@ -1,5 +1,5 @@
 /**
- * Sends requests to the daemon, through its public API (`docs/rest.md`) only.
+ * Sends requests to the daemon, through its public API (`docs/internals/http.md`) only.
  *
  * @module
  */

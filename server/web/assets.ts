@@ -1,7 +1,7 @@
 /**
  * The files of the web page. They are imported as text, so they are part of the program: the daemon needs no
  * permission to read them, and every bundler includes them. Browsers get them unchanged, without a build step
- * (`docs/design/0018-web-page.md`).
+ * (`docs/internals/design/0018-web-page.md`).
  *
  * @module
  */

@@ -1,4 +1,4 @@
-// The rules of docs/dialects.md section 3, over real sockets against real daemons.
+// The rules of docs/internals/compatibility.md section 3, over real sockets against real daemons.
 import { deepEqual, equal, match, notEqual } from "node:assert/strict";
 import { startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { withLimit } from "../support/limits.ts";

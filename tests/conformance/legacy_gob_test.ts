@@ -1,4 +1,4 @@
-// The gob of the original distrilock (docs/dialects.md section 2): vectors that Go wrote, and connections.
+// The gob of the original distrilock (docs/internals/compatibility.md section 2): vectors that Go wrote, and connections.
 import { deepEqual, equal } from "node:assert/strict";
 import { Libc } from "../../ffi/libc.ts";
 import { GobAnswers, GobRequests } from "../../server/api/compat/original.ts";

@@ -1,4 +1,4 @@
-// The rules of docs/dialects.md section 2, over real WebSockets against a real daemon.
+// The rules of docs/internals/compatibility.md section 2, over real WebSockets against a real daemon.
 import { deepEqual, equal } from "node:assert/strict";
 import { COMMAND, REASON, RESULT } from "../../server/api/compat/original.ts";
 import { type Place, startDaemon, temporaryDirectory } from "../support/daemon.ts";

@@ -1,4 +1,4 @@
-// The rules of docs/protocol.md about the life of a lock, over both transports, against a real daemon.
+// The rules of docs/internals/protocol.md about the life of a lock, over both transports, against a real daemon.
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { type ErrorCode, isErrorCode } from "../../client/protocol/codes.ts";
 import { MODES } from "../../client/protocol/modes.ts";

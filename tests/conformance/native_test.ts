@@ -1,4 +1,4 @@
-// The rules of docs/protocol.md that a server keeps, over both transports, against a real daemon.
+// The rules of docs/internals/protocol.md that a server keeps, over both transports, against a real daemon.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { rule } from "../support/stage.ts";
 import { withLimit } from "../support/limits.ts";

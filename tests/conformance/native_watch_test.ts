@@ -1,4 +1,4 @@
-// The rules of docs/protocol.md about looking on, over both transports, against a real daemon.
+// The rules of docs/internals/protocol.md about looking on, over both transports, against a real daemon.
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { within } from "../support/eventually.ts";
 import { graceful, resumed } from "../support/graceful.ts";

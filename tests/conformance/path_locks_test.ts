@@ -1,4 +1,4 @@
-// Path locks on every store: each pair of paths and modes against the definition of `docs/protocol.md`, and
+// Path locks on every store: each pair of paths and modes against the definition of `docs/internals/protocol.md`, and
 // random histories of several daemons.
 import { deepEqual, equal } from "node:assert/strict";
 import { type Mode, MODES } from "../../client/protocol/modes.ts";

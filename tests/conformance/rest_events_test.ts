@@ -1,4 +1,4 @@
-// The rules of docs/rest.md section 5: events, over real sockets against a real daemon.
+// The rules of docs/internals/http.md section 5: events, over real sockets against a real daemon.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";

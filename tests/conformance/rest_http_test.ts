@@ -1,4 +1,4 @@
-// The rules of docs/rest.md section 1: what holds for every request, over real sockets.
+// The rules of docs/internals/http.md section 1: what holds for every request, over real sockets.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { ERROR_CODES, type ErrorCode } from "../../client/protocol/codes.ts";
 import { problemAnswer, STATUS_OF } from "../../server/api/rest/problem.ts";

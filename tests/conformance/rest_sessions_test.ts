@@ -1,4 +1,4 @@
-// The rules of docs/rest.md about repeated requests, shared sessions and the daemon, over real sockets.
+// The rules of docs/internals/http.md about repeated requests, shared sessions and the daemon, over real sockets.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { once } from "node:events";
 import { request } from "node:http";

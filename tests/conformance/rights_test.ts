@@ -1,4 +1,4 @@
-// Who may do what: docs/protocol.md section 7 against a daemon with a file of access keys, over both
+// Who may do what: docs/internals/protocol.md section 7 against a daemon with a file of access keys, over both
 // transports.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { type Place, startDaemon, temporaryDirectory } from "../support/daemon.ts";

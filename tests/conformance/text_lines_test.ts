@@ -1,4 +1,4 @@
-// The rules of docs/dialects.md section 1, over real sockets against a real daemon.
+// The rules of docs/internals/compatibility.md section 1, over real sockets against a real daemon.
 import { deepEqual, match } from "node:assert/strict";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
 import { connect } from "../../client/mod.ts";

@@ -81,10 +81,15 @@ Deno.test("the options of distrilock lock in the documents are in its help", asy
 /** Examples that run as they stand, what they need, and what they say in the end. */
 const EXAMPLES = [
   { document: "README.md", mark: "python", needs: "python3", says: /^working with token \d+$/ },
-  { document: "docs/rest.md", mark: "sh", needs: "jq", says: /"expiresIn":\d+\}\{"lock":"\S+"\}$/ },
-  { document: "docs/rest.md", mark: "python", needs: "python3", says: /^working with token \d+$/ },
+  { document: "docs/internals/http.md", mark: "sh", needs: "jq", says: /"expiresIn":\d+\}\{"lock":"\S+"\}$/ },
+  { document: "docs/internals/http.md", mark: "python", needs: "python3", says: /^working with token \d+$/ },
   { document: "docs/migrating.md", mark: "java", needs: "javac", says: /^working with token \d+$/ },
-  { document: "docs/protocol.md", mark: "sh", needs: "nc", says: /\n\{"id":3,"ok":true,"lock":2\}$/ },
+  {
+    document: "docs/internals/protocol.md",
+    mark: "sh",
+    needs: "nc",
+    says: /\n\{"id":3,"ok":true,"lock":2\}$/,
+  },
 ];
 
 Deno.test("the first examples of the documents run as they stand, and leave no lock", async () => {

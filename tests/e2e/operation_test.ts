@@ -1,4 +1,4 @@
-// What those who run a daemon can see of it: /metrics against the table in docs/metrics.md, /livez and
+// What those who run a daemon can see of it: /metrics against the table in docs/reference/metrics.md, /livez and
 // /readyz through a drain.
 import { deepEqual, doesNotMatch, equal, match, ok, rejects } from "node:assert/strict";
 import { connect } from "../../mod.ts";
@@ -11,7 +11,7 @@ import { connectRaw } from "../support/raw_peer.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
 import { withLimit } from "../support/limits.ts";
 
-const DOCUMENT = new URL("../../docs/metrics.md", import.meta.url);
+const DOCUMENT = new URL("../../docs/reference/metrics.md", import.meta.url);
 
 async function get(
   port: number,
@@ -32,7 +32,7 @@ function documentedMetrics() {
   ));
 }
 
-Deno.test("/metrics has every metric that docs/metrics.md tells of, and no other", async () => {
+Deno.test("/metrics has every metric that docs/reference/metrics.md tells of, and no other", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   const { status, text, type } = await get(daemon.httpPort, "/metrics");
@@ -45,7 +45,7 @@ Deno.test("/metrics has every metric that docs/metrics.md tells of, and no other
   deepEqual(told, documentedMetrics().map(({ name, kind, help }) => ({ name, kind, help })));
 });
 
-Deno.test("every label of a sample is one that docs/metrics.md tells of", async () => {
+Deno.test("every label of a sample is one that docs/reference/metrics.md tells of", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path, ["--metric-classes", "job/=jobs"]);
   await using client = await connect(daemon.url);

@@ -1,4 +1,4 @@
-// Invariants of docs/guarantees.md that need a whole daemon, and are no rule of the protocol.
+// Invariants of docs/internals/guarantees.md that need a whole daemon, and are no rule of the protocol.
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { connect, LockLostError } from "../../client/mod.ts";
 import { type DaemonProcess, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";

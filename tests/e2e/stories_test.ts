@@ -1,4 +1,4 @@
-// The stories that docs/guarantees.md tells, played by the script that users are shown.
+// The stories that docs/internals/guarantees.md tells, played by the script that users are shown.
 import { equal, match } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
 

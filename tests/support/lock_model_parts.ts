@@ -1,6 +1,6 @@
 /**
  * What the naive model of the lock table is made of, and who waits for whom there. Written from
- * `docs/protocol.md`, not from the table.
+ * `docs/internals/protocol.md`, not from the table.
  *
  * @module
  */

@@ -129,7 +129,7 @@ function fatesOf(
       return oneOf<Fate>(random, ["fills", "answer-lost"]);
     }
     const fate = random(6) === 0 ? oneOf(random, FATES) : "fine";
-    // Without room nothing can shut a late transaction out (docs/guarantees.md).
+    // Without room nothing can shut a late transaction out (docs/internals/guarantees.md).
     return fills && fate === "late" ? "request-lost" : fate;
   };
 }

@@ -1,6 +1,6 @@
 /**
  * Who may import whom: the floors of the architecture as a table. Imports go down, never up, and never in a
- * circle; from outside comes only what the list of dependencies names (`docs/design/dependencies.md`).
+ * circle; from outside comes only what the list of dependencies names (`docs/internals/design/dependencies.md`).
  *
  * @module
  */
@@ -168,7 +168,7 @@ export function checkPackages(files: readonly SourceFile[]): string[] {
       return file.facts.imports.filter(({ what }) => !isAgreed(file.path, what)).map(({ what, line }) =>
         `${
           file.at(line)
-        }: import of ${what} is banned, use a relative path, node:, or what docs/design/dependencies.md names`
+        }: import of ${what} is banned, use a relative path, node:, or what docs/internals/design/dependencies.md names`
       );
     }
     return /(^|\/)deno\.json$/.test(file.path) ? checkImportMap(file) : [];
@@ -186,7 +186,9 @@ function checkImportMap(file: SourceFile): string[] {
   return Object.entries(imports).flatMap(([name, target]) => {
     const isPinned = new RegExp(`^npm:${name}@\\d+\\.\\d+\\.\\d+$`).test(target);
     if (!Object.hasOwn(PACKAGES, name)) {
-      return [`${file.path}: package ${name} is banned, use what docs/design/dependencies.md names`];
+      return [
+        `${file.path}: package ${name} is banned, use what docs/internals/design/dependencies.md names`,
+      ];
     }
     return isPinned ? [] : [`${file.path}: ${target} is banned, use npm:${name}@ with an exact version`];
   });

@@ -108,7 +108,7 @@ Deno.test("checkPackages knows what may come from outside", async (t) => {
   for (const [importer, specifier, isAgreed] of PACKAGES) {
     await t.step(`${importer} imports ${specifier}`, () => {
       const message =
-        `${importer}:1: import of ${specifier} is banned, use a relative path, node:, or what docs/design/dependencies.md names`;
+        `${importer}:1: import of ${specifier} is banned, use a relative path, node:, or what docs/internals/design/dependencies.md names`;
       deepEqual(checkPackages(plant({ [importer]: `import "${specifier}";` })), isAgreed ? [] : [message]);
     });
   }
@@ -134,7 +134,7 @@ Deno.test("checkPackages reads the import maps too", () => {
     })),
     [
       "deno.json: npm:fast-check@^4.0.0 is banned, use npm:fast-check@ with an exact version",
-      "client/deno.json: package express is banned, use what docs/design/dependencies.md names",
+      "client/deno.json: package express is banned, use what docs/internals/design/dependencies.md names",
     ],
   );
 });

@@ -1,21 +1,21 @@
 /**
- * The rules of the interfaces and the tests that prove them: `docs/protocol.md` defines **[P-12]**, and the
+ * The rules of the interfaces and the tests that prove them: `docs/internals/protocol.md` defines **[P-12]**, and the
  * name of at least one test has [P-12] in it.
  *
  * @module
  */
 import type { SourceFile } from "./source_file.ts";
 
-const DIALECTS = "docs/dialects.md";
+const DIALECTS = "docs/internals/compatibility.md";
 
 /** Which document defines the rules that begin with a letter. */
 const DOCUMENTS: Readonly<Record<string, string>> = {
-  P: "docs/protocol.md",
+  P: "docs/internals/protocol.md",
   T: DIALECTS,
   L: DIALECTS,
   D: DIALECTS,
-  H: "docs/rest.md",
-  I: "docs/guarantees.md",
+  H: "docs/internals/http.md",
+  I: "docs/internals/guarantees.md",
 };
 
 /** Rules that no test names. */

@@ -3,7 +3,7 @@ import { gitPaths, readTree, ROOT, walkedPaths } from "./tree.ts";
 
 Deno.test("readTree reads the files of the project, sorted, this one among them", () => {
   const paths = readTree().map(({ path }) => path);
-  for (const path of ["tests/tidy/tree_test.ts", "deno.json", "docs/protocol.md", ".ci/run"]) {
+  for (const path of ["tests/tidy/tree_test.ts", "deno.json", "docs/internals/protocol.md", ".ci/run"]) {
     ok(paths.includes(path), path);
   }
   deepEqual(paths, paths.toSorted());

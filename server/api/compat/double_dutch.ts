@@ -1,5 +1,5 @@
 /**
- * The routes of DoubleDutch in both forms (`docs/dialects.md` section 3): plain text in the old one, JSON in
+ * The routes of DoubleDutch in both forms (`docs/internals/compatibility.md` section 3): plain text in the old one, JSON in
  * the new one. Every failure has the body of a lock that was not acquired, since programs of the old form
  * take any other text for a key.
  *

@@ -1,5 +1,5 @@
 /**
- * The text dialect: GoDistLock's lines (`docs/dialects.md` section 1), which can also be typed by hand.
+ * The text dialect: GoDistLock's lines (`docs/internals/compatibility.md` section 1), which can also be typed by hand.
  *
  * ```text
  *   NEW ──any command but AUTH──▶ OPEN ──▶ ENDED      [ended]; from NEW too

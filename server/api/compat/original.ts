@@ -1,6 +1,6 @@
 /**
  * The dialect of the original distrilock: four commands in JSON, or in gob, which is translated to JSON
- * (`docs/dialects.md` section 2). No request waits, and the locks of a connection end with it.
+ * (`docs/internals/compatibility.md` section 2). No request waits, and the locks of a connection end with it.
  *
  * The conversation stores a name from the grant of its lock to its release or loss.
  *

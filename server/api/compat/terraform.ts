@@ -1,5 +1,5 @@
 /**
- * The locks of the `http` backend of Terraform and OpenTofu (`docs/rest.md` section 8). They are HTTP locks
+ * The locks of the `http` backend of Terraform and OpenTofu (`docs/internals/http.md` section 8). They are HTTP locks
  * that are identified by the ID of the lock info, and last until UNLOCK, since these programs never renew.
  * The state is stored elsewhere.
  *

@@ -1,5 +1,5 @@
 /**
- * The event streams: events of names, as Server-Sent Events (`docs/rest.md` section 5).
+ * The event streams: events of names, as Server-Sent Events (`docs/internals/http.md` section 5).
  *
  * Source: WHATWG HTML section 9.2 (Server-sent events).
  *

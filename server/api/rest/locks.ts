@@ -1,7 +1,7 @@
 /**
  * The locks of HTTP clients. Instead of a connection, a client has a key. Each lock is in a separate session
  * (or, on request, in that of another lock), and lasts for its `ttl`. The key is needed to renew, convert and
- * release it. `docs/design/0013-http-locks.md` gives the reasons.
+ * release it. `docs/internals/design/0013-http-locks.md` gives the reasons.
  *
  * ```text
  *   acquire ──▶ WAITING ──▶ HELD ──▶ ENDED      [release, lost, session ended]
@@ -212,7 +212,7 @@ export class HttpLocks {
 
   /**
    * Returns for how many ms the client may rely on a lock that ends at `expires`: at most as long as the
-   * store guarantees it ([P-18] of `docs/protocol.md`).
+   * store guarantees it ([P-18] of `docs/internals/protocol.md`).
    */
   expiresInMs({ session }: HttpLock, expires = Infinity): number {
     const { clock } = this.#parts.sessions;

@@ -1,5 +1,5 @@
 /**
- * The OpenAPI document of the HTTP interface, for programs. `docs/rest.md` is normative.
+ * The OpenAPI document of the HTTP interface, for programs. `docs/internals/http.md` is normative.
  *
  * The parts that HTTP shares with the native protocol are derived from the table in
  * `client/protocol/operations.ts`: the fields of bodies, queries and answers. This file adds the paths and

@@ -308,7 +308,7 @@ export const TTL_MS_DEFAULT = 30_000;
 export const NOT_IN_BODIES = ["id", "op", "lock", "yield", "done"];
 
 /**
- * Checks the fields of a body or a query by the rules of a native operation (`docs/rest.md`). `own` are
+ * Checks the fields of a body or a query by the rules of a native operation (`docs/internals/http.md`). `own` are
  * fields from other parts of the request. Throws a {@link Refusal}.
  *
  * ```ts

@@ -1,5 +1,5 @@
 /**
- * The routes of the HTTP port: one table of handlers for each section of `docs/rest.md`, and the checks that
+ * The routes of the HTTP port: one table of handlers for each section of `docs/internals/http.md`, and the checks that
  * apply to all. Those of DoubleDutch are in `double_dutch.ts`, those of Terraform in `terraform.ts`,
  * WebSockets in `server/net/http.ts`.
  *

@@ -8,7 +8,7 @@
  * claim is. So a conflicting mark under a claim that was just granted is of a dead daemon: the new one waits
  * for its grace as for a holder. Only its owner writes a slot. The mark of a dead daemon is wiped or moved by
  * one that has the whole file, or that keeps the slot from others meanwhile.
- * `docs/design/0020-grace-marks.md` gives the reasons.
+ * `docs/internals/design/0020-grace-marks.md` gives the reasons.
  *
  * @module
  */

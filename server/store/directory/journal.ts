@@ -16,7 +16,7 @@
  * Bytes locked in a journal: 0 by its daemon for as long as that lives, 1 by a daemon that continues a
  * session.
  *
- * `docs/design/0027-restarts.md` gives the reasons.
+ * `docs/internals/design/0027-restarts.md` gives the reasons.
  *
  * @module
  */

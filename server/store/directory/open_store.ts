@@ -56,7 +56,7 @@ export function lookAtNfs(libc: Libc, directory: string): NfsFacts | undefined {
 
 /**
  * Lowers the limits of clients on NFS. A client has lost its locks when it has not heard from its daemon for
- * the time that it guarantees them ([P-18] of `docs/protocol.md`). By then it should be looking for another
+ * the time that it guarantees them ([P-18] of `docs/internals/protocol.md`). By then it should be looking for another
  * daemon, and a longer grace would keep locks from others that their holder has given up. So heartbeats and
  * graces are limited to what that time allows.
  */

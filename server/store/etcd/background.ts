@@ -1,6 +1,6 @@
 /**
  * Background tasks of the etcd store, and the concurrency limits on its calls. See
- * `docs/design/0017-etcd-store.md` for the reasons.
+ * `docs/internals/design/0017-etcd-store.md` for the reasons.
  *
  * @module
  */

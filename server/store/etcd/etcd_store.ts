@@ -1,7 +1,7 @@
 /**
  * The store on an etcd cluster. Locks and waits are keys under the leases of their sessions. So any daemon
  * can serve any session, all daemons share one queue, and a majority of members decides.
- * `docs/design/0017-etcd-store.md` gives the reasons.
+ * `docs/internals/design/0017-etcd-store.md` gives the reasons.
  *
  * An uncontended lock takes one transaction, and so does its release. Each operation begins at the public
  * method with its name; they come in this order:

@@ -67,18 +67,18 @@ Deno.test("lockNameOf writes segments of dots and a slash in front so that they 
   for (const [name, lockName] of Object.entries(named)) equal(lockNameOf(name), lockName);
 });
 
-Deno.test("docs/protocol.md has every operation of the table, with its fields and its right", () => {
-  const page = readFileSync(new URL("../../../docs/protocol.md", import.meta.url), "utf8");
+Deno.test("docs/internals/protocol.md has every operation of the table, with its fields and its right", () => {
+  const page = readFileSync(new URL("../../../docs/internals/protocol.md", import.meta.url), "utf8");
   for (const [op, { fields, defaults = {}, answer, right }] of Object.entries<Row>(OPERATIONS)) {
     const asked = Object.entries(fields).map(([name, word]) => {
       return word.endsWith("?") || name in defaults ? ` ${name}?` : ` ${name}`;
     });
     const told = Object.entries(answer).map(([name, word]) => word.endsWith("?") ? ` ${name}?` : ` ${name}`);
     const lines = `\n→ ${op}${asked.join("")}\n←${told.join("")}\n`;
-    ok(page.includes(lines), `docs/protocol.md lacks${lines}`);
+    ok(page.includes(lines), `docs/internals/protocol.md lacks${lines}`);
     const [, documented] = new RegExp(`^ *\\| (?:\\w+, )*${op}(?:, \\w+)* +\\| \`(\\w+)\``, "m").exec(page) ??
       [];
-    equal(documented, right, `the right of ${op} in docs/protocol.md`);
+    equal(documented, right, `the right of ${op} in docs/internals/protocol.md`);
   }
 });
 

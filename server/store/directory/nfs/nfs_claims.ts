@@ -1,5 +1,5 @@
 /**
- * The claims of one daemon on a directory on NFSv4, as the main thread knows them. `docs/design/0016-nfs.md`
+ * The claims of one daemon on a directory on NFSv4, as the main thread knows them. `docs/internals/design/0016-nfs.md`
  * gives the reasons. There are three parts:
  *
  * - This file, in the main thread: the requested claims, and how long each granted one is valid. Nothing here

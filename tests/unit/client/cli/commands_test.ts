@@ -10,13 +10,13 @@ import { completion } from "../../../../client/cli/completion.ts";
 import { commandHelp, optionHead, programHelp } from "../../../../client/cli/main.ts";
 import { OUTPUT_OPTION } from "../../../../client/cli/output.ts";
 
-const MANUAL = Deno.readTextFileSync(new URL("../../../../docs/cli.md", import.meta.url));
+const MANUAL = Deno.readTextFileSync(new URL("../../../../docs/reference/cli.md", import.meta.url));
 const ALL = [...COMMANDS, completion(COMMANDS)];
 
 /** The section of a heading, without those of its own rank. */
 function section(heading: string): string {
   const [, rank = "", rest = ""] = new RegExp(`^(#+) ${heading}\n([^]*)`, "m").exec(MANUAL) ?? [];
-  ok(rank !== "", `docs/cli.md has no section ${heading}`);
+  ok(rank !== "", `docs/reference/cli.md has no section ${heading}`);
   const end = rest.search(new RegExp(`^#{1,${rank.length}} `, "m"));
   return end < 0 ? rest : rest.slice(0, end);
 }
@@ -26,7 +26,7 @@ function describedOptions(text: string): string[] {
   return [...text.matchAll(/^\*\*-(?:\w\*\*, \*\*--|-)([\w-]+)\*\*/gm)].map(([, name = ""]) => name);
 }
 
-Deno.test("docs/cli.md has the sections of a manual page, in their order", () => {
+Deno.test("docs/reference/cli.md has the sections of a manual page, in their order", () => {
   const headings = [...MANUAL.matchAll(/^## (.*)$/gm)].map(([, heading]) => heading);
   deepEqual(headings, [
     "NAME",
@@ -43,7 +43,7 @@ Deno.test("docs/cli.md has the sections of a manual page, in their order", () =>
   ]);
 });
 
-Deno.test("docs/cli.md describes each command with its words and its options, and no other", () => {
+Deno.test("docs/reference/cli.md describes each command with its words and its options, and no other", () => {
   const common = new Set(["help", OUTPUT_OPTION.name, ...SERVER_OPTIONS.map(({ name }) => name)]);
   deepEqual(describedOptions(section("OPTIONS")).toSorted(), [...common, "version"].toSorted());
   for (const command of ALL) {
@@ -70,7 +70,7 @@ Deno.test("docs/cli.md describes each command with its words and its options, an
   );
 });
 
-Deno.test("docs/cli.md has every exit code and every variable", () => {
+Deno.test("docs/reference/cli.md has every exit code and every variable", () => {
   const codes = section("EXIT STATUS");
   for (const code of Object.values(EXIT_CODES)) ok(codes.includes(`| ${code} |`), String(code));
   const sources = [...Deno.readDirSync(new URL("../../../../client/cli/", import.meta.url))].map(({ name }) =>

@@ -1,4 +1,4 @@
-// What a session may, whatever the interface: the rules of docs/protocol.md section 7 where they are decided.
+// What a session may, whatever the interface: the rules of docs/internals/protocol.md section 7 where they are decided.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { Administration } from "../../../../server/session/administration.ts";
 import { type Gate, OPEN_ACCESS } from "../../../../server/session/access.ts";

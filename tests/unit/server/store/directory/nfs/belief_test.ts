@@ -6,7 +6,7 @@ import {
   silenceMsMax,
 } from "../../../../../../server/store/directory/nfs/belief.ts";
 
-/** Clocks may differ by this in rate (docs/guarantees.md), and each of two may be the one that is off. */
+/** Clocks may differ by this in rate (docs/internals/guarantees.md), and each of two may be the one that is off. */
 const RATE_OFF = 0.01;
 /**
  * Between the end of a belief and the moment at which its holder has heard of it, in milliseconds: generous
